@@ -24,7 +24,7 @@ from datetime import timedelta
 from pathlib import Path
 
 LIMIT_S = 250.0  # This is far above what an exit takes, and below the group's time-out.
-SPECS = ("lossless", "dgc(defaults=tuned)", "none")
+SPECS = ("lossless", "dgc", "none")
 AT_ONCE = 6  # These processes keep two cores busy.
 handlers = {"before torch": [], "before gradwire": []}  # A job can add its own.
 atexit.register(lambda: [handler() for handler in handlers["before torch"]])

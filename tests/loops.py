@@ -59,9 +59,9 @@ THRESHOLDS = {
 #: The inputs span so few dimensions that powersgd sends its residual in a few steps.
 SPAN = 6
 WITH_RESIDUALS = (
-    "topk(keep=0.05,values=f32,defaults=tuned)",
+    "topk(keep=0.05,values=f32)",
     "topk(keep=0.002,values=f32,defaults=plain)",
-    "dgc(keep=0.02,values=f32,momentum=0,warmup=0,defaults=tuned)",
+    "dgc(keep=0.02,values=f32,momentum=0,warmup=0)",
     "powersgd(defaults=plain)",
 )
 WITHOUT = ("qsgd(levels=32767)", "lossless", "disabled")

@@ -20,11 +20,21 @@ from testbed.loopback import run_together
 
 STATEFUL = ["dgc", "onebit", "acpsgd"]  #: momentum, errors of means, a method's own state
 #: and whether plain SGD follows, as momentum is the method's own
-SPECS = {"dgc(keep=0.05)": True, "topk(keep=0.05,values=int8)": False, "qsgd(way=gather)": False}
+SPECS = {
+    "dgc(keep=0.05,defaults=plain)": True,
+    "topk(keep=0.05,values=int8,defaults=plain)": False,
+    "qsgd(way=gather)": False,
+}
 #: Of other ways than a gather: two shots, integers that are summed, factors, a leader's places.
 WAYS = [
-    *("qgz", "thc", "lhc(keep=0.1)", "powersgd(matrix_rank=2)", "acpsgd(matrix_rank=2)"),
-    "lgc(keep=0.05,dense_below=64)",
+    *(
+        "qgz",
+        "thc",
+        "lhc(keep=0.1,defaults=plain)",
+        "powersgd(matrix_rank=2)",
+        "acpsgd(matrix_rank=2)",
+    ),
+    "lgc(keep=0.05,dense_below=64,defaults=auto)",
 ]
 
 

@@ -83,7 +83,10 @@ class Compression {
     if (result.loss.selected == result.loss.elements && result.loss.largest_error == 0) {
       print_note(unchanged_text(source, verdicts, flags_.method), flags_.output, is_quiet_);
     } else if (!is_quiet_) {
-      print(loss_text(flags_.method, result.loss));
+      // The canonical spec would leave out the defaults of training, which files do not have.
+      std::string spec = flags_.method;
+      std::erase(spec, ' ');
+      print(loss_text(spec, result.loss));
     }
   }
 

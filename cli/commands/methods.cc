@@ -62,7 +62,9 @@ void print_spec(const SpecInfo& info) {
   print_wrapped("  Source:     ", last.source);
   print(last.parameters.empty() ? "\nNo parameters.\n" : "\nParameters, with defaults:\n");
   for (const MethodParameter& parameter : last.parameters) {
-    const std::string setting = fmt::format("{}={}", parameter.name, parameter.default_value);
+    const std::string setting =
+        fmt::format("{}{}{}", parameter.name, parameter.default_value.empty() ? "" : "=",
+                    parameter.default_value);
     print_wrapped(fmt::format("  {:<20}  ", setting),
                   fmt::format("{} [{}]", parameter.meaning, parameter.range));
   }

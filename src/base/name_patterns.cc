@@ -111,7 +111,9 @@ std::string nearest_tensor(std::string_view pattern, std::span<const std::string
   std::erase(word, '*');
   // A module's name is far from its parameters' in edits, but a part of them.
   const auto distance = [&word](const std::string& name) {
-    return std::pair(name.find(word) == std::string::npos, edit_distance(word, name));
+    const std::size_t whole = edit_distance(word, name);
+    const std::size_t start = edit_distance(word, std::string_view(name).substr(0, word.size()));
+    return std::pair(name.find(word) != std::string::npos ? 0 : std::min(whole, start), whole);
   };
   const bool is_list = pattern.find_first_of(",;") != std::string_view::npos;
   return formatted(" (did you mean '{}'?){}", *std::ranges::min_element(names, {}, distance),

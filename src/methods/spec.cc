@@ -49,7 +49,7 @@ void Spec::read_defaults() {
   if (tunings_.empty()) return;
   // It is no setting, because the other parameters show its effect.
   const std::vector<Text> words{"auto", "tuned", "plain"};
-  describe_parameter("defaults", "unset", range(words),
+  describe_parameter("defaults", "", range(words),
                      "plain: the values for files; tuned, auto: the defaults of release 0.17");
   if (const SpecWord* const stated = find("defaults")) parse_word("defaults", stated->value, words);
 }
@@ -108,7 +108,7 @@ void Spec::describe_parameter(Text key, Text fallback, std::string allowed, Text
   Parameter parameter{
       .name = std::string(key),
       .range = std::move(allowed),
-      .default_value = std::string(usual.empty() ? "required" : usual),
+      .default_value = std::string(usual),
       .help = std::string(help),
   };
   if (const auto tuning = tunings_.find(key); tuning != tunings_.end() && !usual.empty()) {
@@ -117,6 +117,7 @@ void Spec::describe_parameter(Text key, Text fallback, std::string allowed, Text
     if (tuning->second.value != fallback)
       parameter.help += formatted(" in training, otherwise {}", fallback);
   }
+  if (usual.empty() && revisions_.contains(key)) parameter.help += "; required";
   description_.parameters.push_back(std::move(parameter));
 }
 

@@ -308,8 +308,8 @@ std::uint64_t LossyState::saved_bound(std::span<const LossyTensor> tensors) cons
   const std::size_t spare = std::min(kFields * tensors.size(), spec().size());
   std::uint64_t bytes = kFields + std::max(earlier_text, spec().size() - spare);
   meanings.emplace_back(spec(), lossy::Defaults::tuned);
-  const auto largest = [&meanings](const auto& bound_of) {
-    std::uint64_t most = 0;
+  const auto largest = [this, &meanings](const auto& bound_of) {
+    std::uint64_t most = bound_of(state_->methods);  // Its rules may be those of an earlier state.
     for (const lossy::MethodRules& methods : meanings) most = std::max(most, bound_of(methods));
     return most;
   };

@@ -12,6 +12,8 @@ from compatibility import signatures, specs
 from compatibility.releases import SNAPSHOTS, interface, snapshots_since
 
 MPI_HEADERS = {"mpi.h", "averager.h", "libtorch.h"}
+#: These have gone with their warnings, as the changelog says.
+REMOVED = ("SpecInfo::dropped_defaults", "SpecInfo::states_momentum")
 
 
 @snapshots_since("0.1.0")
@@ -49,7 +51,12 @@ def test_released_c_and_cxx_calls_still_compile(release, tmp_path):
         "namespace gradwire::mpi {",
         # The recording spells these two without their namespace.
         "using versioning::Index, versioning::VersionFile;" * ("continuation.h" in headers),
-        *(line for lines in headers.values() for line in lines),
+        *(
+            line
+            for lines in headers.values()
+            for line in lines
+            if not any(r in line for r in REMOVED)
+        ),
         "}",
     ]
     check_compiles(source, tmp_path, compiler, libtorch)

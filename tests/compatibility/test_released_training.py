@@ -11,6 +11,8 @@ from compatibility import training
 from compatibility.releases import since, unpack
 
 pytestmark = pytest.mark.slow
+#: Such a spec is now refused, so its state resumes under the changelog's replacement.
+UPGRADES = {"threshold": "threshold(bound=0.01)"}
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +25,9 @@ def averager(tmp_path_factory):
 def test_attach_resumes_with_the_settings_of_the_release(release, name, tmp_path):
     unpack(release, tmp_path, "training")
     folder = tmp_path / "attach" / name
-    training.check_resumes(training.train_attached, folder, training.ATTACH[name])
+    run = training.ATTACH[name]
+    run = run._replace(spec=UPGRADES.get(run.spec, run.spec))
+    training.check_resumes(training.train_attached, folder, run)
 
 
 @libtorch_program.needs_mpi

@@ -12,7 +12,7 @@ from gradwire.torch import attach
 
 from testbed.nccl.ranks import PLUGIN
 
-TOPK = "topk(keep=0.1,dense_below=0)"
+TOPK = "topk(keep=0.1,dense_below=0,defaults=plain)"
 
 
 def train(model, spec=None, **options):

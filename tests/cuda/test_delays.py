@@ -19,7 +19,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 
 from testbed.cuda import controls
 
-TOPK = "topk(keep=0.1,dense_below=0)"
+TOPK = "topk(keep=0.1,dense_below=0,defaults=plain)"
 STEPS = 4
 
 

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from testbed.cuda import controls
 
-DGC = "dgc(keep=0.1,warmup=0,defaults=tuned)"
+DGC = "dgc(keep=0.1,warmup=0)"
 PATIENCE_S = 150  # No test waits this long unless it fails.
 OPTIMIZERS = {
     "sgd": lambda own: torch.optim.SGD(own, 0.25, 0.5, weight_decay=0.125),

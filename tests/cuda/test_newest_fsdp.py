@@ -14,7 +14,7 @@ from torch.distributed.tensor import Shard
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.16", reason="needs PyTorch 2.16")
 #: The second sends every value, but takes the route of error feedback.
-SPECS = ["lossless(level=2)", "topk(keep=1,dense_below=0)"]
+SPECS = ["lossless(level=2)", "topk(keep=1,dense_below=0,defaults=plain)"]
 SHAPES = {"first": (12, 7), "second": (8, 33), "third": (20, 5)}
 
 

@@ -1,6 +1,5 @@
 """The mod and the wrapper with Flower's own apps, strategies and serialization, in one process."""
 
-import logging
 import os
 import random
 
@@ -14,6 +13,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Strategy
 from gradwire.integrations.flower import GradwireStrategy, _state, gradwire_mod
 
 from testbed.local_grid import LocalGrid
+from testbed.specs import lossy_specs
 
 rng = np.random.default_rng(0)
 MODEL = {
@@ -227,7 +227,7 @@ def test_a_custom_start_is_compressed_and_only_training_is_lossy():
     assert strategy.stats().upload_bytes > 0
 
 
-@pytest.mark.parametrize("method", sorted(set(gradwire.lossy_methods()) - {"delta_dnn"}))
+@pytest.mark.parametrize("method", sorted(set(lossy_specs()) - {"delta_dnn"}))
 def test_every_method_that_makes_frames_codes_updates(method):
     try:
         gradwire.compress(UPDATE, method=method)
@@ -240,28 +240,15 @@ def test_every_method_that_makes_frames_codes_updates(method):
             assert not np.array_equal(update, (1 + UPDATE) - 1)
 
 
-@pytest.mark.parametrize(
-    ("spec", "words"),
-    [
-        ("dgc", "up to 10 times as large"),
-        ("dgc(keep=0.05)", "Add momentum=0"),
-        ("threshold", "bound of 0.01 is absolute"),
-        *((f"dgc({stated})", None) for stated in ("momentum=0", "momentum=0.9", "defaults=tuned")),
-        *((spec, None) for spec in ("threshold(bound=0.01)", "lossless", "none", "qsgd", "topk")),
-        *((spec, None) for spec in ("sign", "terngrad", "delta_dnn")),
-    ],
-)
-def test_a_default_that_can_ruin_a_run_warns_once(spec, words, caplog):
-    updates_of(spec, 2)
-    heard = [text for name, level, text in caplog.record_tuples if level >= logging.WARNING]
-    heard = [text for text in heard if text.startswith("gradwire")]
-    assert [bool(words) and words in text for text in heard] == ([True] if words else [])
+def test_threshold_is_refused_without_its_bound():
+    with pytest.raises(gradwire.ArgumentError, match="needs the parameter bound"):
+        GradwireStrategy(FedAvg(), "threshold")
 
 
-def test_dgc_keeps_the_momentum_that_it_warns_of():
+def test_dgc_adds_a_momentum_only_if_the_spec_names_one():
     default = updates_of("dgc(keep=0.1)", 4)
-    np.testing.assert_array_equal(default, updates_of("dgc(keep=0.1,momentum=0.9)", 4))
-    assert not np.array_equal(default, updates_of("dgc(keep=0.1,momentum=0)", 4))
+    np.testing.assert_array_equal(default, updates_of("dgc(keep=0.1,momentum=0)", 4))
+    assert not np.array_equal(default, updates_of("dgc(keep=0.1,momentum=0.9)", 4))
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])

@@ -3,16 +3,17 @@
 import runpy
 from pathlib import Path
 
-import gradwire
 import pytest
 from lossy_training import STATEFUL
 from ranks import run_ranks, successes
+
+from testbed.specs import lossy_specs
 
 pytestmark = pytest.mark.timeout(300)
 
 TESTS = Path(__file__).parents[1] / "python/torch"
 NOT_FOR_DDP = {"delta_dnn", "optimus", "choco"}
-METHODS = sorted(set(gradwire.lossy_methods()) - {*STATEFUL} - NOT_FOR_DDP)
+METHODS = sorted(set(lossy_specs()) - {*STATEFUL} - NOT_FOR_DDP)
 
 
 def test_ordinary_loops():
@@ -29,5 +30,5 @@ def test_distributed_checkpoints(tmp_path):
 def test_diloco():
     check = runpy.run_path(str(TESTS / "test_diloco.py"))["check_resume"]
     refused, timed = {*NOT_FOR_DDP, "sgc"}, {"adaptive"}
-    specs = [*sorted(set(gradwire.lossy_methods()) - refused - timed), "lgc(learn=2)", "bf16"]
+    specs = [*sorted(set(lossy_specs()) - refused - timed), "lgc(learn=2)", "bf16"]
     assert successes(run_ranks(check, 2, specs)) == [None, None]

@@ -19,7 +19,7 @@ from ranks import act_as_launcher, run_ranks, successes
 
 pytestmark = pytest.mark.timeout(300)
 
-LOSSY = ["topk(keep=0.05)", "dgc(keep=0.05)", "onebit(dense_below=0)"]
+LOSSY = ["topk(keep=0.05,defaults=plain)", "dgc(keep=0.05,defaults=plain)", "onebit(dense_below=0)"]
 ROWS = [{"x": x, "y": y} for step in range(12) for x, y in zip(*batch(0, step), strict=True)]
 
 

@@ -13,7 +13,7 @@ from testbed.accelerator import simulation
 
 pytestmark = pytest.mark.timeout(300)
 
-SPECS = ["lossless", "topk(keep=0.05)"]
+SPECS = ["lossless", "topk(keep=0.05,defaults=plain)"]
 ROWS = [{"x": x, "y": y} for step in range(8) for x, y in zip(*batch(0, step), strict=True)]
 
 

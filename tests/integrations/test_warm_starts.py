@@ -14,7 +14,11 @@ pytestmark = pytest.mark.timeout(300)
 
 FORCED = "feedback=false,force=true"
 LOW_RANK = [f"powersgd({FORCED})", f"acpsgd({FORCED})"]
-WITH_STATE = [*LOW_RANK, f"sidco(keep=0.01,{FORCED})", f"lgreco(method=powersgd({FORCED}))"]
+WITH_STATE = [
+    *LOW_RANK,
+    f"sidco(keep=0.01,{FORCED},defaults=plain)",
+    f"lgreco(method=powersgd({FORCED}))",
+]
 STATELESS = ["qsgd", f"topk({FORCED})"]
 BEFORE, AFTER = range(7), range(7, 12)
 

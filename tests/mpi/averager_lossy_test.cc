@@ -2,6 +2,7 @@
 #include "averager_testing.h"
 #include "base/hash.h"
 #include "gradwire/methods.h"
+#include "support/method_specs.h"
 
 namespace gradwire::testing {
 namespace {
@@ -67,14 +68,14 @@ TEST(LossyAverager, GivesTheMeansOfOneBucketOnAnyNodesAndTakesOverItsState) {
 
 TEST(LossyAverager, ResumesEveryMethodBitForBit) {
   std::vector<std::string> specs{
-      "lgc(keep=0.1,dense_below=64,start=1,learn=2)",
+      "lgc(keep=0.1,dense_below=64,start=1,learn=2,defaults=auto)",
       "qsgd\ntopk\tsecond.weight",
   };
   for (const Method& method : gradwire::specs()) {
     const SpecInfo info = method.name == "delta_dnn" ? SpecInfo() : describe_spec(method.name);
     if (info.kind == "lossy" && std::ranges::count(info.operations, "all-reduce") > 0 &&
         method.name != "adaptive")
-      specs.emplace_back(method.name);
+      specs.emplace_back(spec_of(method));
   }
   // The second dtype makes a second bucket. Its values are the halves of seeded floats.
   ParameterInfos model = small_model();
@@ -214,18 +215,41 @@ TEST(LossyAverager, AppliesMomentumOnceAndWarnsWhereItCannot) {
   };
   using ::testing::FieldsAre;
   EXPECT_THAT(run("dgc", SgdSettings{.momentum = 0.5}), FieldsAre(1.5F, true, ""));
-  EXPECT_THAT(run("dgc", SgdSettings{}), FieldsAre(1.9F, false, HasSubstr("10 times as large")));
-  EXPECT_THAT(run("dgc(defaults=tuned)", SgdSettings{}), FieldsAre(1, false, ""));
-  EXPECT_THAT(run("dgc", AdamSettings{}),
+  EXPECT_THAT(run("dgc(momentum=0.9)", SgdSettings{}), FieldsAre(1.9F, false, ""));
+  EXPECT_THAT(run("dgc", SgdSettings{}), FieldsAre(1, false, ""));
+  EXPECT_THAT(run("dgc", AdamSettings{}), FieldsAre(1, false, ""));
+  EXPECT_THAT(run("dgc(momentum=0.9)", AdamSettings{}),
               FieldsAre(1, false, HasSubstr("correction is turned off")));
   EXPECT_THAT(run("dgc(momentum=0)", AdamSettings{}), FieldsAre(1, false, ""));
-  EXPECT_THAT(run("dgc", {}), FieldsAre(1.9F, false, HasSubstr("it is applied twice")));
+  EXPECT_THAT(run("dgc", {}), FieldsAre(1, false, ""));
+  EXPECT_THAT(run("dgc(momentum=0.9)", {}),
+              FieldsAre(1.9F, false, HasSubstr("it is applied twice")));
   EXPECT_THAT(run("dgc", SgdSettings{.momentum = 0.5, .has_stepped = true}),
               FieldsAre(1.5F, true, HasSubstr("the optimizer has taken steps before")));
-  EXPECT_THAT(run("topk(keep=0.1)", SgdSettings{}),
-              FieldsAre(1, false, HasSubstr("tuned defaults")));
+  EXPECT_THAT(run("topk(keep=0.1)", SgdSettings{}), FieldsAre(1, false, ""));
   EXPECT_THAT(run("topk", mpi::OtherOptimizer{.name = "RMSprop", .momentum = 0.5}),
               FieldsAre(1, false, ""));
+}
+
+TEST(LossyAverager, RefusesARuleThatMatchesNothingOnAllRanks) {
+  for (const std::string field : {"second.wieght", "second", "second.weight, first.weight"}) {
+    const std::string error = common_error(ErrorKind::invalid_argument, [&field] {
+      const GradientAverager averager(MPI_COMM_WORLD, "topk\nlossless\t" + field, small_model());
+    });
+    EXPECT_THAT(error, HasSubstr("matches no tensor (did you mean 'second.weight'?)")) << field;
+  }
+}
+
+TEST(LossyAverager, GivesTheSameMeansForAPatternAndForASpecFromAWindowsFile) {
+  const auto mean_under = [](const char* spec) {
+    GradientAverager averager = under_sgd(MPI_COMM_WORLD, spec, small_model());
+    return flat_step(averager, 1);
+  };
+  const Values named = mean_under("topk\nlossless\tsecond.weight");
+  EXPECT_FALSE(named == mean_under("topk"));
+  EXPECT_TRUE(named == mean_under("topk\nlossless\tsecond.*"));
+  EXPECT_TRUE(named == mean_under("\xEF\xBB\xBFtopk\r\n\r\nlossless\t second.weight \r\n"));
+  EXPECT_TRUE(mean_under("hhuff") == mean_under("hhuff\r\n"));
 }
 
 TEST(LossyAverager, AveragesTheWeightsWhenSgcNeedsIt) {

@@ -85,7 +85,7 @@ TEST_F(Fragments, CarryLosslessCallsOnlyBetweenNodes) {
 
 TEST_F(Fragments, CarryLossyCallsOnlyBetweenNodes) {
   expect_fragments_only_between_nodes([](MPI_Comm comm) {
-    LossyState state("topk(keep=0.5)", world_rank(), world_size());
+    LossyState state("topk(keep=0.5,defaults=plain)", world_rank(), world_size());
     LossyBucket bucket(state, 0, DType::f32, {{.name = "w", .shape = {400, 1000}}});
     std::vector<float> values = own_floats(400000);
     mpi::allreduce(bucket, values.data(), comm);

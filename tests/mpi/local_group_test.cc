@@ -9,6 +9,7 @@
 #include "mpi_testing.h"
 #include "support/learned_testing.h"
 #include "support/loopback.h"
+#include "support/method_specs.h"
 
 namespace gradwire::testing {
 namespace {
@@ -101,7 +102,8 @@ class MpiLocalGroup : public ::testing::Test {
 TEST_F(MpiLocalGroup, GivesTheMeanOfOneRankPerNodeAndResumes) {
   for (const NodeOf node_of : kTwoNodes) {
     const LabeledComm comm(std::to_string(node_of(world_rank())));
-    for (const std::string spec : {"dgc(keep=0.01,warmup=2)", "topk", "qsgd", "efsign"}) {
+    for (const std::string spec :
+         {"dgc(keep=0.01,warmup=2,defaults=plain)", "topk", "qsgd", "efsign"}) {
       Party own(spec, mpi::local_group(comm.get(), spec, model()));
       std::array nodes{Party(spec, 0, 2), Party(spec, 1, 2)};
       for (int step = 0; step < 3; ++step)
@@ -156,7 +158,8 @@ TEST_F(MpiLocalGroup, SendsBetweenNodesWhatOneRankOnEachWould) {
 TEST_F(MpiLocalGroup, ChangesNothingOnOneNodeOrWithOneRankOnEach) {
   for (const unsigned node : {0U, world_rank()}) {
     const LabeledComm comm(std::to_string(node));
-    for (const std::string spec : {"dgc(warmup=2)", "qsgd", "powersgd", "lgc(warmup=0,learn=2)"}) {
+    for (const std::string spec :
+         {"dgc(warmup=2,momentum=0.9)", "qsgd", "powersgd", "lgc(warmup=0,learn=2)"}) {
       Party with(spec, mpi::local_group(comm.get(), spec, model()));
       Party without(spec, world_rank(), world_size());
       for (int step = 0; step < 4; ++step)
@@ -184,7 +187,7 @@ TEST_F(MpiLocalGroup, GivesAllRanksTheSameMeanAndDelaysUnderEveryMethod) {
   for (const Method& method : methods()) {
     if (!is_lossy_method(method.name) || method.uses.find("training") == std::string::npos)
       continue;
-    const std::string spec(method.name);
+    const std::string spec(spec_of(method));
     SCOPED_TRACE(spec);
     Party own(spec, mpi::local_group(comm.get(), spec, model()));
     for (int step = 0; step < 3; ++step) {

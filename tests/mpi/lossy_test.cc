@@ -14,9 +14,9 @@ using Floats = std::vector<float>;
 const std::vector<LossyTensor> kBucketTensors{
     {"table", {120, 40}}, {"kept", {30, 20}, true}, {"bias", {40}}, {"weight", {64, 50}}};
 constexpr std::size_t kElements = 120 * 40 + 30 * 20 + 40 + 64 * 50;
-const char* const kSpecs[] = {"dgc(keep=0.01)",
-                              "topk(keep=0.02,values=int8)",
-                              "randomk(keep=0.1)",
+const char* const kSpecs[] = {"dgc(keep=0.01,defaults=plain)",
+                              "topk(keep=0.02,values=int8,defaults=plain)",
+                              "randomk(keep=0.1,defaults=auto)",
                               "qsgd",
                               "sign(dense_below=0)",
                               "efsign(dense_below=0)",
@@ -27,8 +27,8 @@ const char* const kSpecs[] = {"dgc(keep=0.01)",
                               "powersgd",
                               "acpsgd",
                               "lgc",
-                              "lgc(keep=0.001,learn=0)",
-                              "lgc(keep=0.001,learn=0,mode=server)"};
+                              "lgc(keep=0.001,learn=0,defaults=auto)",
+                              "lgc(keep=0.001,learn=0,mode=server,defaults=auto)"};
 
 Floats gradient(std::uint64_t seed) {
   Floats values(kElements);
@@ -97,8 +97,8 @@ TEST(LossyAllreduce, HasTheBitsOfLoopback) {
 }
 
 TEST(LossyAllreduce, RunsBesideExactOnesAndCountsWhatItSends) {
-  Rank own("topk(keep=0.02)", world_rank());
-  Reference reference("topk(keep=0.02)");
+  Rank own("topk(keep=0.02,defaults=plain)", world_rank());
+  Reference reference("topk(keep=0.02,defaults=plain)");
   own.data = gradient(world_rank());
   const Problem exact(DType::bf16, 3000, {}, 50);
   Bytes buffer = exact.input;
@@ -121,7 +121,7 @@ TEST(LossyAllreduce, RunsBesideExactOnesAndCountsWhatItSends) {
 
 TEST(LossyAllreduce, GoesOnAfterAGradientThatIsNotFinite) {
   const unsigned bad = world_size() - 1;
-  Rank own("dgc(keep=0.01)", world_rank());
+  Rank own("dgc(keep=0.01,defaults=plain)", world_rank());
   const auto step = [&](std::uint64_t seed) {
     own.data = gradient(seed + world_rank());
     own.run();
@@ -145,9 +145,9 @@ TEST(LossyAllreduce, GoesOnAfterAGradientThatIsNotFinite) {
 TEST(LossyAllreduce, DemandsOneCallOfAllRanks) {
   if (world_size() == 1) return;
   const bool last = world_rank() == world_size() - 1;
-  Rank keep("topk(keep=0.02)", world_rank());
+  Rank keep("topk(keep=0.02,defaults=plain)", world_rank());
   Rank method(last ? "topk(keep=0.03)" : "topk(keep=0.02)", world_rank());
-  Rank names("topk(keep=0.02)", world_rank(), {{last ? "a" : "b", {kElements}}});
+  Rank names("topk(keep=0.02,defaults=plain)", world_rank(), {{last ? "a" : "b", {kElements}}});
   for (Rank* rank : {&keep, &method, &names}) rank->data = gradient(1);
   const auto refused = [](const char* words, const auto& call) {
     EXPECT_THAT(common_error(ErrorKind::transport, call), ::testing::HasSubstr(words));
@@ -161,7 +161,7 @@ TEST(LossyAllreduce, DemandsOneCallOfAllRanks) {
 }
 
 TEST(LossyAllreduce, RefusesAStateOfAnotherRankAndNoMemory) {
-  Rank own("topk(keep=0.02)", world_rank());
+  Rank own("topk(keep=0.02,defaults=plain)", world_rank());
   own.data = gradient(1);
   MPI_Comm reversed = MPI_COMM_NULL;
   MPI_Comm_split(MPI_COMM_WORLD, 0, -static_cast<int>(world_rank()), &reversed);

@@ -122,7 +122,7 @@ TEST_F(Networks, DecideOnEachRankWhetherItSendsFragments) {
     mpi::GossipGroup(comm.get(), "choco+lossless", tensors).round(weights);
   });
   expect_lengths("lossy", [&] {
-    LossyState state("topk(keep=0.5)", world_rank(), world_size());
+    LossyState state("topk(keep=0.5,defaults=plain)", world_rank(), world_size());
     LossyBucket bucket(state, 0, DType::f32, tensors);
     mpi::allreduce(bucket, values.data(), comm.get());
   });

@@ -37,7 +37,7 @@ def test_a_lossy_file_comes_back_with_the_values_of_its_method(tmp_path: Path) -
     packed = path.with_name("grads.safetensors.gw")
     told = run("compress", path, "--method", " topk( keep=0.10 )", "--lossy", "w").stdout.decode()
     # 20 of 200 elements; the vector and the integers are spared.
-    assert "topk(keep=0.1): share of elements sent 0.1000, relative L2 error 0." in told
+    assert "topk(keep=0.10): share of elements sent 0.1000, relative L2 error 0." in told
     assert "share of signs kept" in told
     run("verify", packed)
     assert [t["pipeline"] == "lossy" for t in info(packed)["tensors"]] == [True, False, False]

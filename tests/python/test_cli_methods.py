@@ -7,6 +7,8 @@ import pytest
 from cli_testing import run
 from gradwire import _core
 
+from testbed.specs import spec_of
+
 
 def shown(*name):
     text = run("methods", *name).stdout.decode()
@@ -16,6 +18,7 @@ def shown(*name):
 
 def with_defaults(name):
     settings = re.findall(r"^  (\w+=\S+)", shown(name), re.MULTILINE)
+    settings += ["bound=0.01"] * (name == "threshold")  # It has no default.
     return f"{name}({','.join(settings)})" if settings else name
 
 
@@ -28,7 +31,7 @@ def test_the_defaults_shown_are_those_in_use(name):
         "choco": lambda text: _core.Gossip(text, [], 0, 1).agreement,
         "optimus": lambda text: _core.Optimus.parse(text).spec,
     }.get(name, _core.canonical_method)
-    assert parse(spec) == parse(name)
+    assert parse(spec) == parse(spec_of(name))
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 from gradwire import _core
 
 from testbed.loopback import run_together
+from testbed.specs import spec_of
 
 SHAPE, N = (64, 80), 5120
 TENSORS = [("w", SHAPE, False)]
@@ -92,16 +93,16 @@ def test_a_released_checkpoint_does_not_override_given_parameters():
 @pytest.mark.parametrize(
     "spec",
     [
-        "topk(keep=0.01)",
-        "randomk(keep=0.01)",
-        "dgc(keep=0.001)",
+        "topk(keep=0.01,defaults=auto)",
+        "randomk(keep=0.01,defaults=auto)",
+        "dgc(keep=0.001,defaults=auto)",
         "qsgd(way=gather)",
-        "randomk(unbiased=true)",
-        "randomk(feedback=false)",
+        "randomk(unbiased=true,defaults=auto)",
+        "randomk(feedback=false,defaults=auto)",
         "onebit(bucket=0)",
     ],
 )
-def test_given_parameters_mean_what_they_did(spec):
+def test_given_parameters_mean_what_they_did_with_defaults_auto(spec):
     assert digest(Ranks(_core.canonical_method(spec))) == RELEASED[spec.partition("(")[0]]
 
 
@@ -109,14 +110,14 @@ def test_given_parameters_mean_what_they_did(spec):
 def test_defaults_selects_the_values_of_auto(name):
     plain, tuned = (_core.canonical_method(f"{name}(defaults={d})") for d in ("plain", "tuned"))
     assert digest(Ranks(plain)) == RELEASED[name]
-    assert tuned == ("dgc(momentum=optimizer)" if name == "dgc" else name)
+    assert tuned == name
 
 
 @pytest.mark.parametrize(
     ("spec", "written_out"),
     [
         ("topk(keep=0.02", "topk(keep=0.02,min_count=128,delay=compensate)"),
-        ("topk(min_count=0,keep=0.02", "topk(keep=0.02,delay=compensate)"),
+        ("topk(min_count=0,keep=0.02", "topk(keep=0.02,min_count=0,delay=compensate)"),
         ("powersgd(matrix_rank=1", "powersgd(matrix_rank=1,delay=compensate)"),
         (
             "dgc(keep=0.002,momentum=0.5",
@@ -127,15 +128,13 @@ def test_defaults_selects_the_values_of_auto(name):
 )
 def test_tuned_defaults_stay_on_beside_given_parameters(spec, written_out):
     assert _core.canonical_method(f"{spec},defaults=tuned)") == _core.canonical_method(written_out)
-    assert _core.describe_spec(f"{spec})").dropped_defaults
-    assert not _core.describe_spec(f"{spec},defaults=tuned)").dropped_defaults
+    assert _core.canonical_method(f"{spec})") == _core.canonical_method(written_out)
 
 
-@pytest.mark.parametrize("name", ["topk", "randomk", "dgc", "lgc", "probcomp", "sparseloco"])
-def test_writing_the_default_out_only_ends_the_warning(name):
-    silent = f"{name}(keep=0.05,defaults=auto)"
-    assert _core.canonical_method(silent) == _core.canonical_method(f"{name}(keep=0.05)")
-    assert not _core.describe_spec(silent).dropped_defaults
+def test_files_keep_a_parameter_that_is_the_default_of_training():
+    x = noise(0, 1).reshape(SHAPE)
+    assert gradwire.compress_lossy(x, "randomk(keep=0.1)")[1].selected == N // 10
+    assert gradwire.compress_lossy(x, "topk(min_count=128)")[1].selected == 128
 
 
 def test_small_tensors_get_a_minimum_count_in_training_but_not_in_files():
@@ -147,7 +146,7 @@ def test_small_tensors_get_a_minimum_count_in_training_but_not_in_files():
 
 
 def test_tensors_under_the_minimum_count_keep_their_momentum():
-    ranks, x = Ranks(f"dgc(min_count={N},values=f32)", 1), noise(0, 1)
+    ranks, x = Ranks(f"dgc(min_count={N},values=f32,momentum=0.9)", 1), noise(0, 1)
     ranks.step(x)
     np.testing.assert_allclose(ranks.step(x), 1.9 * x[0], rtol=1e-6)
 
@@ -181,7 +180,7 @@ def with_untrained_network(spec):
 
 @pytest.mark.parametrize("mode", ["ring", "server"])
 def test_lgc_loses_nothing_and_stays_bounded_with_any_linear_decoder(mode):
-    ranks = with_untrained_network(f"lgc(keep=0.1,mode={mode},innovation=0.01)")
+    ranks = with_untrained_network(f"lgc(keep=0.1,mode={mode},innovation=0.01,defaults=auto)")
     given = np.array([noise(step, 3) for step in range(30)])
     given[0, 0] = 0  # a leader without a gradient
     applied = sum(map(ranks.step, given))
@@ -191,7 +190,7 @@ def test_lgc_loses_nothing_and_stays_bounded_with_any_linear_decoder(mode):
 
 
 def test_lgc_sends_a_code_in_little_more_than_a_byte_per_value():
-    ranks = with_untrained_network("lgc(keep=1,mode=server)")
+    ranks = with_untrained_network("lgc(keep=1,mode=server,defaults=auto)")
     ranks.step()
     signs, code_length, peers = N / 8, N / 4, 2
     assert ranks.sent / peers - signs < 1.25 * code_length  # 2 bytes with all bits of f16
@@ -225,7 +224,7 @@ def test_the_delay_follows_the_density(spec, keep, steps):
 
 @pytest.mark.parametrize("spec", ["topk", "onebit", "powersgd", "threshold"])
 def test_a_released_checkpoint_leaves_the_optimizer_alone(spec):
-    ranks = Ranks(spec, 1)
+    ranks = Ranks(spec_of(spec), 1)
     ranks.states[0].load(released_state(spec, 0, 1))
     ranks.step()
     assert [delay.compensate for delay in ranks.states[0].delays()] == [False]
@@ -233,7 +232,9 @@ def test_a_released_checkpoint_leaves_the_optimizer_alone(spec):
 
 @pytest.mark.parametrize(("keep", "first"), [(0.25, 10 / 7), (0.01, 3)])
 def test_dgc_applies_a_gradient_sooner_with_the_same_total_weight(keep, first):
-    ranks = Ranks(f"dgc(keep={keep},delay=compensate,mask=false,values=f32,exact=true)", 1)
+    ranks = Ranks(
+        f"dgc(keep={keep},delay=compensate,mask=false,values=f32,exact=true,defaults=plain)", 1
+    )
     given = np.zeros((90, 1, N), np.float32)
     given[10, 0, 7] = 1
     applied = [ranks.step(gradient)[7] for gradient in given]

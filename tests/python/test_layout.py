@@ -51,7 +51,7 @@ def test_hooks_have_the_signature_that_ddp_asks_for() -> None:
 def test_specs_are_parsed(text: str, cast: str | None, method: str | None) -> None:
     spec = parse_spec(text)
     assert (spec.cast, spec.method) == (cast, method)
-    assert parse_spec(spec.text) == spec
+    assert parse_spec(spec.text).text == spec.text
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from testbed import ROOT
 pytestmark = pytest.mark.usefixtures("one_thread")
 
 LEARN = 16
-SPEC = f"lgc(decoder=nonlinear,keep=0.125,learn={LEARN},decay=0,mode={{}})"
+SPEC = f"lgc(decoder=nonlinear,keep=0.125,learn={LEARN},decay=0,mode={{}},defaults=auto)"
 
 
 def exchange(spec, steps, seed=0):
@@ -60,7 +60,7 @@ def test_projection_delivers_a_busy_last_row():
 
 
 def test_a_control_is_the_same_run_until_the_network_is_used():
-    spec = "lgc(decoder=nonlinear,keep=0.125,start=1,learn=2)"
+    spec = "lgc(decoder=nonlinear,keep=0.125,start=1,learn=2,defaults=auto)"
     trained, untrained, zeros = (
         exchange(control + spec, 5)[1] for control in ("", "untrained:", "zero_decoder:")
     )
@@ -103,7 +103,7 @@ def test_converged_runs_are_paired_with_the_dense_run_of_their_seed(tmp_path):
 
 
 def test_the_constant_network_leaves_only_signs_and_a_scale():
-    means, decoded = exchange("constant:lgc(keep=0.125,learn=2)", 3)
+    means, decoded = exchange("constant:lgc(keep=0.125,learn=2,defaults=auto)", 3)
     # The last three values of a block meet the decoder's padding.
     assert len(decoded[2, :125].abs().unique()) == 1
     assert torch.cosine_similarity(decoded[2], means[2].sign(), dim=0) > 0.8

@@ -10,6 +10,8 @@ import ml_dtypes
 import numpy as np
 import pytest
 
+from testbed.specs import lossy_specs
+
 SPEC = "topk(keep=0.1)"
 
 
@@ -18,7 +20,7 @@ def gradient(dtype: Any = np.float32) -> np.ndarray:
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
-@pytest.mark.parametrize("method", gradwire.lossy_methods())
+@pytest.mark.parametrize("method", lossy_specs())
 def test_every_method_restores_what_its_report_says(method: str, dtype: Any) -> None:
     x = gradient(dtype)
     between_ranks = ("powersgd", "acpsgd", "thc", "lhc", "lgc", "choco", "optimus")

@@ -9,16 +9,13 @@ import pytest
 from gradwire import _core
 
 from testbed.loopback import run_together
+from testbed.specs import lossy_specs
 
 # Passes are shared from 2^18 elements on, and among four threads from 2^19.
 SHAPES = {"first": (70, 33), "bias": (70,), "large": (517, 515), "last": (301, 230)}
 HUGE = {"bias": (9,), "huge": (1031, 515), "next": (200, 400)}
 DTYPES = {"f32": np.float32, "bf16": ml_dtypes.bfloat16}
-METHODS = [
-    name
-    for name in gradwire.lossy_methods()
-    if "all-reduce" in _core.describe_spec(name).operations
-]
+METHODS = [name for name in lossy_specs() if "all-reduce" in _core.describe_spec(name).operations]
 
 
 @functools.cache
@@ -70,7 +67,7 @@ def test_every_method_is_bit_identical(spec):
         ("qsgd", 3, "f32"),
         ("onebit", 3, "bf16"),
         ("topk(way=two_shot)", 3, "f32"),
-        ("dgc(keep=0.05)", 2, "bf16"),
+        ("dgc(keep=0.05,defaults=plain)", 2, "bf16"),
         ("powersgd", 2, "bf16"),
         ("qsgd\ntopk\tnext", 2, "f32"),
     ],

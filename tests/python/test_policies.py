@@ -83,7 +83,7 @@ def qsgd_cost(x, levels):
 @pytest.mark.parametrize(
     ("method", "settings", "cost"),
     [
-        ("topk(keep=0.1)", [0.05, 0.070711, 0.1, 0.14142, 0.2], top_k_cost),
+        ("topk(keep=0.1,defaults=plain)", [0.05, 0.070711, 0.1, 0.14142, 0.2], top_k_cost),
         ("powersgd(matrix_rank=5)", [3, 4, 5, 7, 10], low_rank_cost),
         ("qsgd(levels=8,rounding=nearest,force=true)", [4, 6, 8, 11, 16], qsgd_cost),
     ],
@@ -101,7 +101,10 @@ def test_lgreco_equals_exhaustive_search(method, settings, cost):
 
 
 def test_lgreco_carries_residuals_across_its_changes():
-    ranks, residuals = Ranks("lgreco(method=topk(keep=0.1),every=1)"), dict.fromkeys(SHAPES, 0)
+    ranks, residuals = (
+        Ranks("lgreco(method=topk(keep=0.1,defaults=plain),every=1)"),
+        dict.fromkeys(SHAPES, 0),
+    )
     plans = set()
     for step in range(4):
         plan, given = ranks.plan(), gradients(step)
@@ -117,7 +120,7 @@ def test_a_tensor_without_a_gradient_keeps_its_setting():
     ranks, given = Ranks("lgreco"), gradients(0)
     given["c"] *= 0
     ranks.step(given)
-    assert ranks.plan()["c"] == "topk(delay=compensate,min_count=128)"
+    assert ranks.plan()["c"] == "topk"
 
 
 def test_adaptive_delivers_the_residuals_when_it_stops_compressing():

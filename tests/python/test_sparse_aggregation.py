@@ -51,13 +51,13 @@ def both_ways(spec, *arguments):
     "spec",
     [
         "topk({})",
-        "topk(keep=1,values=int8,{})",
+        "topk(keep=1,values=int8,{},defaults=plain)",
         "threshold(bound=2,{})",
         "threshold(bound=1e9,{})",
         "sidco(warmup=4,{})",
         "dgc(warmup=4,{})",
-        "dgc(keep=0.01,start=2,nesterov=true,{})",  # applies momentum to lossless means
-        "probcomp(keep=0.05,{})",
+        "dgc(keep=0.01,start=2,nesterov=true,{},defaults=plain)",  # Lossless means get momentum.
+        "probcomp(keep=0.05,{},defaults=plain)",
         "sparseloco({})",
         "qsgd\ntopk({})\twide\tfirst",
     ],
@@ -79,7 +79,9 @@ def test_fewer_elements_than_ranks_and_several_pieces(shapes):
 
 
 def test_two_shots_count_the_bytes_of_exempt_tensors():
-    ranks = Ranks("topk(keep=0.01,way=two_shot)", 3, shapes={"w": (100, 100), "b": (900,)})
+    ranks = Ranks(
+        "topk(keep=0.01,way=two_shot,defaults=plain)", 3, shapes={"w": (100, 100), "b": (900,)}
+    )
     ranks.step()
     counted = ranks.stats[0]["lossy"]
     assert counted["exact"] == pytest.approx(9 * counted["values"], abs=10)
@@ -123,7 +125,10 @@ def test_on_many_ranks_the_steps_before_the_start_send_less_than_dense_even_unde
 
 
 def test_the_choice_follows_the_warm_up_and_the_world_size():
-    shapes, spec = {"w": (300, 400)}, "topk(keep=0.0005,values=f16,warmup=1,schedule=0.5)"
+    shapes, spec = (
+        {"w": (300, 400)},
+        "topk(keep=0.0005,values=f16,warmup=1,schedule=0.5,defaults=plain)",
+    )
     for world, expected in {2: [False, False], 12: [True, False]}.items():
         ranks, found = Ranks(spec, world, shapes=shapes), []
         for _ in expected:
@@ -154,7 +159,7 @@ def check_default_against_both_ways(spec, world, gradients, keep=None):
 
 @pytest.mark.slow
 def test_the_choice_follows_the_overlap_of_the_selections():
-    spec = "topk(keep=0.03,values=int4,{})"
+    spec = "topk(keep=0.03,values=int4,{},defaults=plain)"
     assert not check_default_against_both_ways(spec, 16, lambda noise: noise)
     assert check_default_against_both_ways(spec, 16, lambda noise: noise[[0] * 16])
 
@@ -168,12 +173,14 @@ def test_the_choice_follows_how_many_elements_pass_a_threshold():
 
 @pytest.mark.slow
 def test_the_choice_follows_the_keep_of_the_step():
-    spec = "topk(keep=0.001,values=int8,{})"
+    spec = "topk(keep=0.001,values=int8,{},defaults=plain)"
     assert check_default_against_both_ways(spec, 16, lambda noise: noise, keep=0.5)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["topk(values=int8,{})", "dgc(keep=0.01,values=int8,{})"])
+@pytest.mark.parametrize(
+    "spec", ["topk(values=int8,{})", "dgc(keep=0.01,values=int8,{},defaults=plain)"]
+)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("keeps", [[1.0, *[1e-4] * 11], [1.0] * 5 + [1e-4] + [1.0] * 6])
 def test_ranks_that_choose_differently_get_the_means_of_a_gather(spec, dtype, keeps):
@@ -189,7 +196,7 @@ def test_ranks_that_choose_differently_get_the_means_of_a_gather(spec, dtype, ke
 def test_a_rank_may_rebuild_its_bucket_alone():
     shapes = {"a": (900, 1000), "bias": (5,), "b": (500, 1000)}  # two pieces
     default, gather = (
-        Ranks(f"topk(keep=0.005,values=int4,way={way})", 16, shapes=shapes)
+        Ranks(f"topk(keep=0.005,values=int4,way={way},defaults=plain)", 16, shapes=shapes)
         for way in ("smaller", "gather")
     )
     gathering = []
@@ -203,7 +210,7 @@ def test_a_rank_may_rebuild_its_bucket_alone():
 
 
 def test_gradients_of_zeros_leave_the_choice_usable():
-    ranks = Ranks("topk(keep=0.5)", 8, shapes={"w": (300, 400)})
+    ranks = Ranks("topk(keep=0.5,defaults=plain)", 8, shapes={"w": (300, 400)})
     assert not ranks.step(0 * ranks.noise()).any()
     for _ in range(2):
         ranks.step()
@@ -212,7 +219,7 @@ def test_gradients_of_zeros_leave_the_choice_usable():
 
 @pytest.mark.parametrize("hot", [np.s_[:, :8], np.s_[:, :, ::16]])
 def test_owners_share_the_work_when_few_rows_or_columns_are_large(hot):
-    ranks = Ranks("topk(keep=0.03,way=two_shot)", 16, shapes={"w": (256, 256)})
+    ranks = Ranks("topk(keep=0.03,way=two_shot,defaults=plain)", 16, shapes={"w": (256, 256)})
     given = ranks.noise().reshape(16, 256, 256)
     given[hot] *= 100
     ranks.step(given.reshape(16, -1))

@@ -35,7 +35,7 @@ def test_splits_are_disjoint():
 
 
 def test_dgc_matches_the_statement_of_its_paper():
-    specs = ["paper_dgc", "dgc(keep=0.001,warmup=200,exact=true,values=f32)"]
+    specs = ["paper_dgc", "dgc(keep=0.001,warmup=200,exact=true,values=f32,defaults=plain)"]
     paper, ours = (train.make_reducer(spec, {"w": (40, 30), "b": (7,)}, 3) for spec in specs)
     torch.manual_seed(0)
     for expected in torch.randn(210, 3, 1207):
@@ -45,7 +45,7 @@ def test_dgc_matches_the_statement_of_its_paper():
 
 
 def test_with_adam_tuned_dgc_is_the_dgc_of_the_study():
-    specs = ["dgc(warmup=0)", "dgc(warmup=0,defaults=tuned)"]
+    specs = ["dgc(warmup=0,momentum=0.9)", "dgc(warmup=0)"]
     bare, tuned = (train.make_reducer(spec, {"w": (40, 30), "b": (700,)}, 2) for spec in specs)
     torch.manual_seed(0)
     for expected in torch.randn(20, 2, 1900):

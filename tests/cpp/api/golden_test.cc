@@ -11,6 +11,7 @@
 #include "gradwire/hash.h"
 #include "gradwire/methods.h"
 #include "support/lossy_testing.h"
+#include "support/method_specs.h"
 #include "support/tensor_testing.h"
 
 namespace gradwire::testing {
@@ -135,7 +136,8 @@ void expect_methods(std::string_view expected, const BytesOf& bytes_of) {
   for (const Method& method : methods().first(kReleased)) {
     if (!is_lossy_method(method.name)) continue;
     try {
-      hashes += formatted("{} {}\n", method.name, hash_of(bytes_of(std::string(method.name))));
+      hashes += formatted("{} {}\n", method.name,
+                          hash_of(bytes_of(std::string(testing::spec_of(method)))));
     } catch (const Error&) {
     }
   }

@@ -5,6 +5,7 @@
 #include "base/bytes.h"
 #include "gradwire/methods.h"
 #include "support/error_testing.h"
+#include "support/method_specs.h"
 #include "support/tensor_testing.h"
 
 namespace gradwire::testing {
@@ -28,7 +29,8 @@ bool makes_files(std::string_view method) {
 std::vector<std::string> file_methods() {
   std::vector<std::string> names;
   for (const Method& method : methods())
-    if (is_lossy_method(method.name) && makes_files(method.name)) names.emplace_back(method.name);
+    if (is_lossy_method(method.name) && makes_files(testing::spec_of(method)))
+      names.emplace_back(testing::spec_of(method));
   return names;
 }
 
@@ -98,7 +100,9 @@ TEST(LossyApi, EveryMethodComesBackAsItsReportSays) {
       for (const Shape& shape : shapes) {
         const Owned tensor = make(dtype, shape, Content::normal);
         check_method(method, tensor, shape.size() < 2);
-        check_method(method + "(dense_vectors=false)", tensor, tensor.data.empty());
+        const std::string open =
+            method.ends_with(')') ? method.substr(0, method.size() - 1) + "," : method + "(";
+        check_method(open + "dense_vectors=false)", tensor, tensor.data.empty());
       }
       check_method(method, make(dtype, {64, 33}, Content::zeros), false);
       check_method(method, make(dtype, {64, 33}, Content::dead_lines), false);
@@ -167,7 +171,7 @@ TEST(LossyApi, WrongSpecsAreOneClearError) {
     EXPECT_NE(message(exact).find("is not a lossy method"), std::string::npos) << exact;
   for (const char* name : {"bf16", "fp16", "blockwise"})
     EXPECT_NE(message(name).find("works only in gradwire.torch"), std::string::npos) << name;
-  EXPECT_EQ(canonical_method(" topk( values=f16, keep=0.010 )"), "topk(keep=0.01,values=f16)");
+  EXPECT_EQ(canonical_method(" topk( values=f16, keep=0.010 )"), "topk(values=f16)");
   EXPECT_TRUE(is_lossy_method("topk(nonsense"));
   EXPECT_FALSE(is_lossy_method("lossless"));
   EXPECT_FALSE(is_lossy_method("topkk"));

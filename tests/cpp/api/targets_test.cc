@@ -8,6 +8,7 @@
 #include "gradwire/methods.h"
 #include "support/error_testing.h"
 #include "support/lossy_testing.h"
+#include "support/method_specs.h"
 #include "support/targets_testing.h"
 #include "support/tensor_testing.h"
 
@@ -110,7 +111,7 @@ void with_each_method(const Call& call) {
   for (const Method& method : methods()) {
     if (!is_lossy_method(method.name)) continue;
     SCOPED_TRACE(std::string(method.name));
-    done += error_kind([&] { call(std::string(method.name)); }) == 0;
+    done += error_kind([&] { call(std::string(testing::spec_of(method))); }) == 0;
   }
   EXPECT_GT(done, 10u);
 }

@@ -49,7 +49,7 @@ struct Sum {
   lossy::CoderMemory memory;
 };
 
-const char* const kSpecs[] = {"topk(keep=1,values=f32)", "topk(dense_below=1000)"};
+const char* const kSpecs[] = {"topk(keep=1,values=f32,defaults=plain)", "topk(dense_below=1000)"};
 
 TEST(LossySum, AddsInTheOrderOfRanks) {
   const Shape shape{3, 40};
@@ -70,7 +70,8 @@ TEST(LossySum, AddsInTheOrderOfRanks) {
 
 TEST(LossySum, SparseMeansHaveTheBitsOfDenseOnes) {
   const Shape shape{7, 1001};
-  for (const char* spec : {"topk(keep=0.004)", "topk(keep=0.02)", "topk(keep=0.3)"}) {
+  for (const char* spec : {"topk(keep=0.004,defaults=plain)", "topk(keep=0.02,defaults=plain)",
+                           "topk(keep=0.3,defaults=plain)"}) {
     std::vector<Payload> payloads;
     for (unsigned rank = 0; rank < 11; ++rank) {
       payloads.emplace_back(spec, gradient(7007, rank % 9), shape);

@@ -164,7 +164,7 @@ std::vector<Bytes> lossy_outcome(const std::string& spec, unsigned world, bool m
 TEST(Multiplexer, InterleavedLossyBucketsEqualOneAfterTheOther) {
   for (const char* spec : {
            "topk",
-           "dgc",
+           "dgc(momentum=0.9)",
            "sidco",
            "randomk",
            "qsgd",

@@ -390,7 +390,7 @@ class LossyCluster {
 TEST(NodeRoutes, ChangeNoLossyMean) {
   const NodeList sources{0, 1, 2, 3, 4, 5};
   constexpr const char* kSpecs[] = {
-      "topk",    "dgc(way=two_shot)",           "qsgd", "sign", "powersgd", "thc", "lhc", "lgc",
+      "topk",    "dgc(way=two_shot,momentum=0.9)", "qsgd", "sign", "powersgd", "thc", "lhc", "lgc",
       "randomk", "lgreco(method=topk,every=2)",
   };
   for (const char* spec : kSpecs) {
@@ -422,7 +422,8 @@ TEST(NodeRoutes, SendALossyBroadcastOncePerNode) {
 // The ranks of a node contribute the same values, and a node has 2^k of them, so its mean is exact.
 TEST(LocalGroup, MakesNodesActLikeRanksWhoeverCodes) {
   const NodeList nodes{0, 1, 1, 0, 2, 2};
-  for (const char* spec : {"topk", "dgc", "qsgd(way=gather)", "powersgd", "efsign(way=gather)"}) {
+  for (const char* spec :
+       {"topk", "dgc(momentum=0.9)", "qsgd(way=gather)", "powersgd", "efsign(way=gather)"}) {
     const std::vector<Bytes> expected = LossyCluster(spec, {0, 1, 2}).run({0, 1, 2});
     for (const NodeList& coders : {NodeList{0, 0, 0}, NodeList{1, 0, 1}})
       EXPECT_TRUE(LossyCluster(spec, nodes, coders).run(nodes) == expected) << spec;

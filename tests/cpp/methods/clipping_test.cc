@@ -48,12 +48,12 @@ std::vector<LossyTensor> tensors_to_clip() {
 
 TEST(Clipping, ActsOnTheDenseStartAndOnExemptTensorsInEveryAggregation) {
   for (const char* spec : {
-           "dgc(clip=0.01,start=5)",
-           "dgc(clip=0.01,keep=1,values=f32,way=gather)",
-           "dgc(clip=0.01,keep=1,values=f32,way=two_shot)",
-           "dgc(clip=0.01,dense_below=100000)",
-           "auto(method=dgc(clip=0.01,start=5))",
-           "qsgd\ndgc(clip=0.01,start=5)\tweight\tlong bias\tscalar below the limit",
+           "dgc(clip=0.01,start=5,momentum=0.9)",
+           "dgc(clip=0.01,keep=1,values=f32,way=gather,defaults=plain)",
+           "dgc(clip=0.01,keep=1,values=f32,way=two_shot,defaults=plain)",
+           "dgc(clip=0.01,dense_below=100000,momentum=0.9)",
+           "auto(method=dgc(clip=0.01,start=5,momentum=0.9))",
+           "qsgd\ndgc(clip=0.01,start=5,momentum=0.9)\tweight\tlong bias\tscalar below the limit",
        }) {
     for (const unsigned ranks : {1U, 2U, 3U}) {
       SCOPED_TRACE(std::string(spec) + " on " + std::to_string(ranks));
@@ -65,14 +65,14 @@ TEST(Clipping, ActsOnTheDenseStartAndOnExemptTensorsInEveryAggregation) {
 }
 
 TEST(Clipping, TakesTheCallersNormForLosslessTensorsToo) {
-  World world("dgc(clip=0.01,start=5)", 2, tensors_to_clip());
+  World world("dgc(clip=0.01,start=5,momentum=0.9)", 2, tensors_to_clip());
   world.step(0, {.gradient_norm = 3.0});
   expect_close_to(world.data[0], clipped_mean(tensors_to_clip(), 2, 3.0));
 }
 
 TEST(Clipping, ChangesNoBitBelowTheLimit) {
-  World clipped("dgc(clip=1000,keep=0.01,start=2)", 2);
-  World plain("dgc(keep=0.01,start=2)", 2);
+  World clipped("dgc(clip=1000,keep=0.01,start=2,defaults=plain)", 2);
+  World plain("dgc(keep=0.01,start=2,defaults=plain)", 2);
   for (std::uint64_t step = 0; step < 4; ++step) {
     clipped.step(2 * step);
     plain.step(2 * step);
@@ -81,7 +81,7 @@ TEST(Clipping, ChangesNoBitBelowTheLimit) {
 }
 
 TEST(Clipping, PassesALosslessTensorThatIsNotFiniteOnAsItIs) {
-  World world("dgc(clip=0.01,start=1)", 1, {{.name = "bias", .shape = {2}}});
+  World world("dgc(clip=0.01,start=1,momentum=0.9)", 1, {{.name = "bias", .shape = {2}}});
   world.data[0] = {INFINITY, 5};
   world.exchange_all({});
   EXPECT_EQ(world.data[0], (Floats{INFINITY, 5}));
@@ -98,7 +98,7 @@ TEST(Clipping, ActsOnVectorsInFilesAndUpdates) {
   const std::vector<std::uint64_t> shape{2};
   const TensorView vector{.dtype = DType::f32, .shape = shape, .data = bytes_of(values)};
   const Floats halves{1.5F, 2};
-  const char* const spec = "dgc(keep=0.001,clip=2.5)";
+  const char* const spec = "dgc(keep=0.001,clip=2.5,defaults=plain)";
   for (const Bytes& frame :
        {compress_lossy(vector, spec), compress_update(vector, spec, "bias", 0, {}).frame})
     EXPECT_TRUE(std::ranges::equal(decompress(frame).data, bytes_of(halves)));

@@ -4,6 +4,7 @@
 
 #include "methods/registry.h"
 #include "support/lossy_testing.h"
+#include "support/method_specs.h"
 
 namespace gradwire {
 namespace {
@@ -55,7 +56,8 @@ TEST(LossyConcurrency, ThreadsChangeNoBitWithAnyMethod) {
   for (const Method& method : lossy::registered_methods()) {
     if (!method.uses.starts_with("training")) continue;
     SCOPED_TRACE(method.name);
-    EXPECT_TRUE(run_buckets(method.name, true) == run_buckets(method.name, false));
+    EXPECT_TRUE(run_buckets(testing::spec_of(method), true) ==
+                run_buckets(testing::spec_of(method), false));
   }
 }
 

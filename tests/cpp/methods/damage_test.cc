@@ -68,11 +68,11 @@ TEST_P(LossyDamage, IsSeenOrHarmlessAndTheNextStepGoesOn) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Ways, LossyDamage,
-                         ::testing::Values("dgc(keep=0.05)", "topk(way=gather)",
+                         ::testing::Values("dgc(keep=0.05,defaults=plain)", "topk(way=gather)",
                                            "topk(way=two_shot)", "qsgd", "onebit(dense_below=0)",
                                            "qgz", "thc", "lhc", "lhc(cells=0)", "powersgd",
-                                           "acpsgd", "lgc", "lgc(keep=0.001,learn=0)",
-                                           "lgc(keep=0.001,learn=0,mode=server)"));
+                                           "acpsgd", "lgc", "lgc(keep=0.001,learn=0,defaults=auto)",
+                                           "lgc(keep=0.001,learn=0,mode=server,defaults=auto)"));
 
 /// The last step of a sketch's index: a single rank may see an error there, and the payload's
 /// length is not known to it.
@@ -96,7 +96,7 @@ TEST(LossyFailure, ARankWithoutAnIndexDoesNotLetTheOthersWait) {
 
 TEST(LossyFailure, ARankThatGivesUpTakesTheOthersWithIt) {
   for (const char* spec : {"topk", "topk(way=two_shot)", "onebit(dense_below=0)", "thc", "lhc",
-                           "powersgd", "acpsgd", "lgc", "lgc(keep=0.001,learn=0)"}) {
+                           "powersgd", "acpsgd", "lgc", "lgc(keep=0.001,learn=0,defaults=auto)"}) {
     World ranks(spec, 3, kSmallTensors);
     ranks.step(1);
     for (unsigned r = 0; r < 3; ++r) ranks.data[r] = gradient(ranks.n, r);

@@ -8,6 +8,7 @@
 #include "lossy/codec/code_values.h"
 #include "methods/registry.h"
 #include "support/error_testing.h"
+#include "support/method_specs.h"
 
 namespace gradwire::lossy {
 namespace {
@@ -174,15 +175,19 @@ TEST(MethodSpec, TheCanonicalFormHasNoDefaultsAndOneOrder) {
     const auto parse = [&](std::string_view spec) {
       if (method.uses == "gossip") return parse_method(spec, Use::gossip);
       if (method.uses == "pipelines") return parse_method(spec, Use::pipelines);
-      return parse_method(spec, method.uses == "deltas" ? Use::deltas : Use::training);
+      return parse_method(spec, method.uses == "deltas" ? Use::deltas : Use::training,
+                          Defaults::tuned);
     };
-    EXPECT_EQ(parse(method.name).canonical, method.name);
+    const std::string_view spec = testing::spec_of(method);
+    EXPECT_EQ(parse(spec).canonical, spec);
     std::string full;
     for (const MethodParameter& parameter : method.parameters) {
+      if (parameter.name == "defaults") continue;
       full += full.empty() ? "" : ",";
-      full += std::string(parameter.name) + "=" + std::string(parameter.default_value);
+      full += std::string(parameter.name) + "=";
+      full += parameter.name == "bound" ? "0.01" : parameter.default_value;
     }
-    EXPECT_EQ(parse(std::string(method.name) + "(" + full + ")").canonical, method.name);
+    EXPECT_EQ(parse(std::string(method.name) + "(" + full + ")").canonical, spec);
   }
 }
 

@@ -3,6 +3,7 @@
 #include "lossy/codec/elements.h"
 #include "methods/registry.h"
 #include "support/lossy_testing.h"
+#include "support/method_specs.h"
 
 namespace gradwire {
 namespace {
@@ -78,10 +79,10 @@ TEST_P(EveryMethod, RefusesWhatIsNotFiniteOnAllRanksAndLosesNothing) {
 std::vector<std::string_view> names() {
   std::vector<std::string_view> list;
   for (const Method& method : lossy::registered_methods())
-    if (method.uses.starts_with("training")) list.push_back(method.name);
+    if (method.uses.starts_with("training")) list.push_back(testing::spec_of(method));
   list.insert(list.end(), {"lgc(learn=0)", "lgc(learn=0,mode=server)", "lgc(learn=0,project=true)",
                            "lgc(learn=0,project=true,mode=server)",
-                           "qgz(feedback=true,rotation=64)", "dgc(way=two_shot)"});
+                           "qgz(feedback=true,rotation=64)", "dgc(way=two_shot,momentum=0.9)"});
   return list;
 }
 
@@ -110,7 +111,7 @@ TEST(LossyExchange, TheMajorityOfSignsCounts) {
 TEST(LossyExchange, NarrowBucketsAreRoundedAlike) {
   for (const DType dtype : {DType::bf16, DType::f16}) {
     for (const std::string spec :
-         {"topk(keep=0.1)", "qsgd(way=two_shot)", "efsign(dense_below=0)"}) {
+         {"topk(keep=0.1,defaults=plain)", "qsgd(way=two_shot)", "efsign(dense_below=0)"}) {
       std::vector<std::unique_ptr<LossyState>> states;
       std::vector<LossyBucket> buckets;
       std::vector<Bytes> data(3, Bytes(2 * count(kTensors)));
@@ -134,9 +135,12 @@ TEST(LossyExchange, NarrowBucketsAreRoundedAlike) {
 
 TEST(LossyExchange, RanksThatDisagreeFailInsteadOfMixing) {
   const std::pair<const char*, const char*> kOthers[] = {
-      {"topk(keep=0.01)", "topk(keep=0.02)"}, {"qgz", "qgz(bits=8)"},
-      {"thc", "thc(clipped=0.01)"},           {"lhc", "lhc(keep=0.02)"},
-      {"powersgd", "powersgd(decay=0.5)"},    {"lgc(keep=0.001)", "lgc(keep=0.002)"},
+      {"topk(keep=0.01,defaults=plain)", "topk(keep=0.02,defaults=plain)"},
+      {"qgz", "qgz(bits=8)"},
+      {"thc", "thc(clipped=0.01)"},
+      {"lhc", "lhc(keep=0.02,defaults=plain)"},
+      {"powersgd", "powersgd(decay=0.5)"},
+      {"lgc(keep=0.001,defaults=auto)", "lgc(keep=0.002,defaults=auto)"},
   };
   for (const auto& [ours, theirs] : kOthers) {
     std::vector<std::unique_ptr<LossyState>> states;
@@ -157,7 +161,8 @@ TEST(LossyExchange, RanksThatDisagreeFailInsteadOfMixing) {
 }
 
 TEST(LossyExchange, TheScheduleAndTheStartAreKept) {
-  World ranks("topk(keep=0.01,start=1,warmup=4,schedule=0.5/0.25)", 2, {{"weight", {100, 100}}});
+  World ranks("topk(keep=0.01,start=1,warmup=4,schedule=0.5/0.25,defaults=plain)", 2,
+              {{"weight", {100, 100}}});
   std::vector<std::uint64_t> selected;
   for (std::uint64_t step = 0; step < 6; ++step) {
     ranks.step(step);
@@ -168,7 +173,7 @@ TEST(LossyExchange, TheScheduleAndTheStartAreKept) {
 
 TEST(LossyExchange, TensorsMayGoExactlyBesideTheMethod) {
   const std::vector<LossyTensor> tensors{{"sent", {50, 40}}, {"kept", {30, 20}, true}};
-  World ranks("topk(keep=0.05)", 3, tensors);
+  World ranks("topk(keep=0.05,defaults=plain)", 3, tensors);
   for (std::uint64_t step = 0; step < 3; ++step) {
     ranks.step(10 * step);
     const Floats mean = true_mean(ranks.n, 3, 10 * step);
@@ -178,11 +183,11 @@ TEST(LossyExchange, TensorsMayGoExactlyBesideTheMethod) {
   }
   std::vector<std::vector<std::uint8_t>> saved;
   for (const auto& state : ranks.states) saved.push_back(state->save());
-  World fewer("topk(keep=0.05)", 2, tensors);
+  World fewer("topk(keep=0.05,defaults=plain)", 2, tensors);
   for (unsigned r = 0; r < 2; ++r) fewer.states[r]->load(LossyState::merge(saved, r, 2));
   fewer.step(50);
 
-  LossyState other("topk(keep=0.05)", 0, 3);
+  LossyState other("topk(keep=0.05,defaults=plain)", 0, 3);
   other.load(saved[0]);
   expect_error(ErrorKind::invalid_argument, "kept: is lossy in this run",
                [&] { LossyBucket(other, 0, DType::f32, {{"kept", {30, 20}}}); });
@@ -209,7 +214,7 @@ TEST(LossyExchange, TellsWhatRanksMustShare) {
 }
 
 TEST(LossyExchange, NotFiniteValuesPassWhereTheyMay) {
-  World ranks("topk(keep=0.01,nan=pass)", 2, {{"weight", {64, 64}}});
+  World ranks("topk(keep=0.01,nan=pass,defaults=plain)", 2, {{"weight", {64, 64}}});
   for (unsigned r = 0; r < 2; ++r) ranks.data[r] = gradient(ranks.n, r);
   ranks.data[1][77] = std::nanf("");
   ranks.exchange_all({});
@@ -228,9 +233,9 @@ TEST(LossyExchange, MeansAreNearTheTruth) {
   for (const Case& one :
        {Case{"thc(rotation=0)", 0.2}, Case{"thc", 0.2}, Case{"qsgd(levels=127,way=gather)", 0.01},
         Case{"qsgd(levels=127)", 0.015}, Case{"qgz(bits=8)", 0.02},
-        Case{"lhc(keep=1,bits=20)", 1e-5}, Case{"cast", 0.004}, Case{"natural(way=gather)", 0.35},
-        Case{"natural", 0.5}, Case{"terngrad(clip=0)", 2.0}, Case{"powersgd(start=1)", 1e-6},
-        Case{"randomk(keep=0.5)", 1.1}}) {
+        Case{"lhc(keep=1,bits=20,defaults=plain)", 1e-5}, Case{"cast", 0.004},
+        Case{"natural(way=gather)", 0.35}, Case{"natural", 0.5}, Case{"terngrad(clip=0)", 2.0},
+        Case{"powersgd(start=1)", 1e-6}, Case{"randomk(keep=0.5,defaults=auto)", 1.1}}) {
     World ranks(one.spec, 4, tensors);
     ranks.step(3);
     const Floats mean = true_mean(ranks.n, 4, 3);
@@ -278,9 +283,9 @@ TEST(LossyExchange, ValuesTooLargeToBeRotatedAreAnErrorOnAllRanks) {
 }
 
 TEST(LossyExchange, ManyRanksAndFewElements) {
-  World ranks("dgc(keep=1)", 8, {{"weight", {2, 1}}});
+  World ranks("dgc(keep=1,defaults=plain)", 8, {{"weight", {2, 1}}});
   ranks.step(3);
-  World more("topk(keep=0.001)", 8, {{"weight", {1, 3}}, {"empty", {0, 4}}});
+  World more("topk(keep=0.001,defaults=plain)", 8, {{"weight", {1, 3}}, {"empty", {0, 4}}});
   more.step(3);
 }
 
@@ -300,7 +305,7 @@ TEST(LossyExchange, ZerosThatAreNotSentCountAsSent) {
 }
 
 TEST(LossyExchange, CountsWhatItSends) {
-  World ranks("dgc(keep=0.001)", 2, {{"weight", {1000, 1000}}});
+  World ranks("dgc(keep=0.001,defaults=plain)", 2, {{"weight", {1000, 1000}}});
   ranks.step(3);
   const ExchangeStats& stats = ranks.exchanges[0]->stats();
   EXPECT_GE(stats.lossy.selected, 800u);

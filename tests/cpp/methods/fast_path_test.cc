@@ -110,7 +110,7 @@ TEST(LossyLink, BitPackedSymbolsAreValidated) {
 TEST(LossyBlocks, SumOfManyRanksEqualsThatOfWholeTensors) {
   const std::uint64_t n = 2 * lossy::kCacheBlock + 77;
   constexpr unsigned kRanks = 9;  // partial sums are stored twice
-  for (const char* spec : {"qsgd(bucket=100)", "topk(keep=0.1)", "cast", "sign"}) {
+  for (const char* spec : {"qsgd(bucket=100)", "topk(keep=0.1,defaults=plain)", "cast", "sign"}) {
     const lossy::Pipeline pipeline =
         lossy::parse_method(spec, lossy::Use::training).method->pipeline();
     const std::vector<std::uint64_t> shape{1, n};
@@ -198,7 +198,8 @@ std::vector<Bytes> run_nested_buckets(const char* spec, unsigned world, std::uin
 }
 
 TEST(LossyBlocks, InterleavedBucketsDoNotAffectEachOther) {
-  for (const char* spec : {"dgc", "qsgd", "onebit", "powersgd", "thc", "thc(bits=8,top=255)"}) {
+  for (const char* spec :
+       {"dgc(momentum=0.9)", "qsgd", "onebit", "powersgd", "thc", "thc(bits=8,top=255)"}) {
     const auto expected = run_nested_buckets(spec, 2, UINT64_MAX);
     for (std::uint64_t at = 0; at < 6; ++at)
       EXPECT_TRUE(run_nested_buckets(spec, 2, at) == expected) << spec << " at " << at;

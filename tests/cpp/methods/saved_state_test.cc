@@ -14,7 +14,7 @@ using testing::refusal;
 using testing::World;
 
 TEST(SavedState, EveryFlippedBitAndTruncationIsRefusedAndChangesNothing) {
-  World ranks("dgc", 1, {{.name = "w", .shape = {4, 4}}});
+  World ranks("dgc(momentum=0.9)", 1, {{.name = "w", .shape = {4, 4}}});
   LossyState& state = *ranks.states[0];
   ranks.step(1);
   const Bytes saved = state.save();
@@ -69,7 +69,7 @@ TEST(SavedState, OldVersionsLoadAndAreSavedWithAChecksum) {
 }
 
 TEST(SavedState, PiecesAndSizesIncludeTheChecksum) {
-  World ranks("dgc", 1);
+  World ranks("dgc(momentum=0.9)", 1);
   ranks.step(1);
   const LossyState& state = *ranks.states[0];
   Bytes pieces;

@@ -13,7 +13,8 @@ using testing::true_mean;
 using testing::World;
 
 TEST(LossyState, WhatIsNotSentIsSentLater) {
-  for (const std::string spec : {"topk(keep=0.02)", "topk(keep=0.02,values=f16)"}) {
+  for (const std::string spec :
+       {"topk(keep=0.02,defaults=plain)", "topk(keep=0.02,defaults=plain,values=f16)"}) {
     const unsigned world = 3;
     World ranks(spec, world);
     Floats applied(ranks.n, 0.0F), wanted(ranks.n, 0.0F);
@@ -34,7 +35,7 @@ TEST(LossyState, WhatIsNotSentIsSentLater) {
 }
 
 TEST(LossyState, StatesOfAnotherNumberOfRanksKeepThePendingUpdate) {
-  const std::string spec = "topk(keep=0.01)";
+  const std::string spec = "topk(keep=0.01,defaults=plain)";
   World old(spec, 4);
   for (std::uint64_t step = 0; step < 5; ++step) old.step(step);
   std::vector<std::vector<std::uint8_t>> saved;
@@ -55,7 +56,7 @@ TEST(LossyState, StatesOfAnotherNumberOfRanksKeepThePendingUpdate) {
 }
 
 TEST(LossyState, StatesAreRefusedWhereTheyDoNotBelong) {
-  World ranks("topk(keep=0.01)", 2);
+  World ranks("topk(keep=0.01,defaults=plain)", 2);
   ranks.step(1);
   const auto saved = ranks.states[0]->save();
   LossyState other("topk(keep=0.02)", 0, 2);
@@ -63,12 +64,12 @@ TEST(LossyState, StatesAreRefusedWhereTheyDoNotBelong) {
                [&] { other.load(saved); });
   expect_error(ErrorKind::invalid_argument, "rank 0 of 2, this is rank 1 of 2",
                [&] { ranks.states[1]->load(saved); });
-  LossyState same("topk(keep=0.010)", 0, 2);
+  LossyState same("topk(keep=0.010,defaults=plain)", 0, 2);
   same.load(saved);
   expect_error(ErrorKind::invalid_argument, "weight: shape (3, 3) given, its state has (64, 50)",
                [&] { LossyBucket(same, 0, DType::f32, {{"weight", {3, 3}}}); });
   for (std::size_t size = 0; size < saved.size(); size += 97) {
-    LossyState cut("topk(keep=0.01)", 0, 2);
+    LossyState cut("topk(keep=0.01,defaults=plain)", 0, 2);
     EXPECT_THROW(cut.load(std::span(saved).first(size)), Error);
   }
 }
@@ -164,7 +165,7 @@ TEST(LossyState, StatesOfDifferentStepsOrTensorsAreNotMerged) {
 }
 
 TEST(LossyState, AMomentumThatIsNotFiniteIsRefused) {
-  World ranks("dgc(dense_vectors=true)", 1, {{"bias", {40}}});
+  World ranks("dgc(dense_vectors=true,momentum=0.9)", 1, {{"bias", {40}}});
   ranks.step(1);
   auto saved = ranks.states[0]->save();
   LossyState(ranks.states[0]->spec(), 0, 1).load(saved);
@@ -172,7 +173,7 @@ TEST(LossyState, AMomentumThatIsNotFiniteIsRefused) {
   store(&saved[saved.size() - 6], std::nanf(""));  // the last, in front of two empty lists
   ByteWriter(saved).u64(hash64(saved));
   expect_error(ErrorKind::corrupt, "momentum", [&] {
-    LossyState other("dgc(dense_vectors=true)", 0, 1);
+    LossyState other("dgc(dense_vectors=true,momentum=0.9)", 0, 1);
     other.load(saved);
     LossyBucket(other, 0, DType::f32, {{"bias", {40}}});
   });
@@ -192,7 +193,7 @@ TEST(LossyState, ExactTensorsHaveTheMethodsMomentum) {
 }
 
 TEST(LossyState, TheMomentumOfExactTensorsStaysFinite) {
-  World ranks("dgc(keep=0.1)", 2, {{"bias", {40}}});
+  World ranks("dgc(keep=0.1,defaults=plain)", 2, {{"bias", {40}}});
   ranks.step(1);
   for (unsigned r = 0; r < 2; ++r) ranks.data[r] = gradient(ranks.n, r);
   ranks.data[1][7] = std::nanf("");
@@ -206,7 +207,7 @@ TEST(LossyState, TheMomentumOfExactTensorsStaysFinite) {
 
 TEST(LossyState, AStepThatWasNotAppliedLeavesTheMomentumOfExactTensors) {
   const auto run = [](bool fails) {
-    World ranks("dgc(keep=0.1)", 2, {{"bias", {40}}});
+    World ranks("dgc(keep=0.1,defaults=plain)", 2, {{"bias", {40}}});
     ranks.step(1);
     if (fails) {
       for (unsigned r = 0; r < 2; ++r) ranks.data[r] = gradient(ranks.n, r);

@@ -168,10 +168,10 @@ TEST(LossyStream, EveryMethodGivesTheMeansAndStateOfABucketInMemory) {
       "topk(nan=pass)",
       "topk(start=1)",
       "topk(way=two_shot)",
-      "dgc",
-      "dgc(keep=0.01,clip=0.1)",
+      "dgc(momentum=0.9)",
+      "dgc(keep=0.01,clip=0.1,defaults=plain)",
       "randomk(way=two_shot)",
-      "threshold",
+      "threshold(bound=0.01)",
       "sidco",
       "sparseloco",
       "qsgd",
@@ -219,7 +219,9 @@ TEST(LossyStream, NormsAreThoseOfTheMeans) {
 }
 
 TEST(LossyStream, OnlyTheSelectedValuesComeBack) {
-  StreamedJob job({.spec = "topk(keep=0.01)", .tensors = embedding_and_layer(), .streams = true});
+  StreamedJob job({.spec = "topk(keep=0.01,defaults=plain)",
+                   .tensors = embedding_and_layer(),
+                   .streams = true});
   ASSERT_TRUE(job.step(0));
   const std::size_t selected = 2 * (768 + 33) + 41;
   EXPECT_LE(job.bytes_taken(), 12 * selected);
@@ -227,14 +229,14 @@ TEST(LossyStream, OnlyTheSelectedValuesComeBack) {
 
 TEST(LossySlices, SelectWhatTheWholeTensorWould) {
   const std::vector<const char*> specs{
-      "topk(keep=0.01)",
-      "topk(keep=0.2)",
-      "topk(keep=0.5)",
-      "topk(keep=0.003,way=two_shot)",
-      "threshold",
-      "dgc(keep=0.01,values=f32)",
-      "dgc(keep=0.002,values=f32,min_count=100)",
-      "dgc(keep=0.001,values=f32,warmup=4,start=1,delay=compensate)",
+      "topk(keep=0.01,defaults=plain)",
+      "topk(keep=0.2,defaults=plain)",
+      "topk(keep=0.5,defaults=plain)",
+      "topk(keep=0.003,way=two_shot,defaults=plain)",
+      "threshold(bound=0.01)",
+      "dgc(keep=0.01,values=f32,defaults=plain)",
+      "dgc(keep=0.002,values=f32,min_count=100,defaults=plain)",
+      "dgc(keep=0.001,values=f32,warmup=4,start=1,delay=compensate,defaults=plain)",
       "qsgd(way=gather)",
   };
   for (const char* spec : specs) {
@@ -278,7 +280,7 @@ TEST(LossySlices, FactorsReachTheOtherRanksOfTheNode) {
 TEST(LossySlices, ANanInOneSliceFailsAllRanksAndTheNextStepWorks) {
   for (const bool streams : {false, true}) {
     StreamedJob job({
-        .spec = "dgc(keep=0.01)",
+        .spec = "dgc(keep=0.01,defaults=plain)",
         .tensors = embedding_and_layer(),
         .per_node = 2,
         .slices = true,
@@ -292,7 +294,8 @@ TEST(LossySlices, ANanInOneSliceFailsAllRanksAndTheNextStepWorks) {
 
 TEST(LossySlices, AreRefusedWhereTheSelectionWouldChange) {
   const LossyTensor tensor = embedding_and_layer().front();
-  for (const char* spec : {"topk", "dgc", "threshold", "qsgd", "powersgd"})
+  for (const char* spec :
+       {"topk", "dgc(momentum=0.9)", "threshold(bound=0.01)", "qsgd", "powersgd"})
     EXPECT_TRUE(LossyState(spec, 0, 2).can_slice(tensor, 4)) << spec;
   for (const char* spec : {"sidco", "randomk", "sparseloco", "dgc(clip=1)", "terngrad", "lgc"}) {
     EXPECT_FALSE(LossyState(spec, 0, 2).can_slice(tensor, 4)) << spec;
@@ -303,7 +306,7 @@ TEST(LossySlices, AreRefusedWhereTheSelectionWouldChange) {
 }
 
 TEST(LossyStream, DividesByTheLossScaleAndReportsOverflow) {
-  LossyState state("topk(keep=0.5)", 0, 1);
+  LossyState state("topk(keep=0.5,defaults=plain)", 0, 1);
   LossyBucket bucket(state, 0, DType::f32, {{.name = "w", .shape = {2, 2}}});
   EXPECT_TRUE(bucket.add(DType::f32, bytes_of(Floats{8, 16}), {}, 4));
   EXPECT_FALSE(bucket.add(DType::f32, bytes_of(Floats{INFINITY, 1}), {}, 4));
@@ -327,8 +330,8 @@ TEST(LossyStream, EveryLossScaleGivesTheStateOfTheRoundedQuotients) {
       lossy::to_floats(scaled, given, values);
       for (float& value : values) value /= scale;
       lossy::from_floats(values, own, quotients);
-      LossyState state("dgc", 0, 1);
-      LossyState expected("dgc", 0, 1);
+      LossyState state("dgc(momentum=0.9)", 0, 1);
+      LossyState expected("dgc(momentum=0.9)", 0, 1);
       EXPECT_TRUE(LossyBucket(state, 0, own, tensors).add(given, scaled, {}, scale));
       LossyBucket(expected, 0, own, tensors).add(own, quotients);
       EXPECT_TRUE(state.save() == expected.save()) << dtype_name(given) << " over " << scale;
@@ -384,7 +387,8 @@ TEST(LossyStream, RefusesDamagedMeansFromItsNode) {
 }
 
 TEST(LossyUndo, TakesOneTensorsStepBack) {
-  for (const char* spec : {"topk", "topk(decay=0.5)", "dgc", "sidco", "powersgd", "onebit"}) {
+  for (const char* spec :
+       {"topk", "topk(decay=0.5)", "dgc(momentum=0.9)", "sidco", "powersgd", "onebit"}) {
     for (const float scale : {0.0F, 1.0F}) {
       const std::vector<LossyTensor> tensors{{.name = "w", .shape = {300, 40}}};
       World undone(spec, 2, tensors);

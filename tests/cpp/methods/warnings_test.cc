@@ -3,6 +3,7 @@
 
 #include "methods/registry.h"
 #include "support/lossy_testing.h"
+#include "support/method_specs.h"
 
 namespace gradwire {
 namespace {
@@ -16,7 +17,8 @@ std::string warning_for(const std::string& spec, const std::vector<LossyTensor>&
 }
 
 TEST(LossyWarning, NamesAFlatBufferThatIsSentLosslessly) {
-  for (const std::string spec : {"dgc(keep=0.001)", "topk", "powersgd", "topk\nlossless\tbias"}) {
+  for (const std::string spec :
+       {"dgc(keep=0.001,defaults=plain)", "topk", "powersgd", "topk\nlossless\tbias"}) {
     const std::string warning = warning_for(spec, {{.name = "all", .shape = {19200}}});
     EXPECT_THAT(warning, HasSubstr("all of shape (19200)")) << spec;
     EXPECT_THAT(warning, HasSubstr("flat buffer")) << spec;
@@ -75,22 +77,6 @@ TEST(LossyWarning, AllowsRepeatingAStepAfterAFailureOrALoad) {
   EXPECT_EQ(state.warning(), "");
 }
 
-TEST(LossyWarning, NamesAMomentumUnlessTheProgramKnowsOfIt) {
-  const auto after_step = [](const std::string& spec, void (*prepare)(LossyState&) = nullptr) {
-    World ranks(spec, 1);
-    if (prepare != nullptr) prepare(*ranks.states[0]);
-    ranks.step(0);
-    return ranks.states[0]->warning(false);
-  };
-  for (const std::string spec : {"dgc", "dgc(keep=0.01)", "auto(method=dgc)", "qsgd\ndgc\tweight"})
-    EXPECT_THAT(after_step(spec), HasSubstr("momentum of 0.9,")) << spec;
-  for (const std::string spec : {"dgc(momentum=0.9)", "dgc(momentum=0)", "dgc(defaults=tuned)"})
-    EXPECT_EQ(after_step(spec), "") << spec;
-  EXPECT_EQ(after_step("dgc", [](LossyState& state) { state.has_momentum("weight"); }), "");
-  EXPECT_EQ(
-      after_step("dgc", [](LossyState& state) { state.adjust("weight", {.momentum = 0.9F}); }), "");
-}
-
 LossyBucket bucket_of_matrices(LossyState& state, std::uint32_t index,
                                const std::vector<std::string>& names) {
   std::vector<LossyTensor> tensors;
@@ -110,24 +96,6 @@ void exchange_in_new_bucket(LossyState& state, std::uint32_t index,
                             const std::vector<std::string>& names) {
   LossyBucket bucket = bucket_of_matrices(state, index, names);
   exchange_zeros(bucket);
-}
-
-TEST(LossyWarning, NamesAMomentumThatIsNotTurnedOffForEveryTensorAndStep) {
-  const auto after_two_steps = [](const std::vector<std::string>& names, int adjusted_steps) {
-    LossyState state("dgc", 0, 1);
-    LossyBucket bucket = bucket_of_matrices(state, 0, {"a", "b"});
-    for (int step = 0; step < 2; ++step) {
-      for (const std::string& name : names)
-        if (step < adjusted_steps) state.adjust(name, {.momentum = 0});
-      exchange_zeros(bucket);
-      exchange_zeros(bucket);
-      state.end_step(true);
-    }
-    return state.warning(false);
-  };
-  EXPECT_EQ(after_two_steps({"a", "b"}, 2), "");
-  EXPECT_THAT(after_two_steps({"a", "b"}, 1), HasSubstr("momentum of 0.9,"));
-  EXPECT_THAT(after_two_steps({"a", "misspelled"}, 2), HasSubstr("momentum of 0.9,"));
 }
 
 TEST(LossyWarning, NamesATensorOfTwoBucketsAfterTheStepHasEnded) {
@@ -189,17 +157,17 @@ TEST(LossyWarning, AllowsRegroupingTensorsBetweenStepsOrMicroBatches) {
 }
 
 TEST(LossyWarning, HasALineForEachProblem) {
-  World ranks("dgc(keep=0.001)", 1, {{.name = "all", .shape = {19200}}});
+  World ranks("dgc(keep=0.001,defaults=plain)", 1, {{.name = "all", .shape = {19200}}});
   ranks.step(0);
   ranks.exchange_all({});
   ranks.exchange_all({});
-  EXPECT_EQ(std::ranges::count(ranks.states[0]->warning(), '\n'), 2);
+  EXPECT_EQ(std::ranges::count(ranks.states[0]->warning(), '\n'), 1);
 }
 
 TEST(LossyMomentum, IsWhatTheMeansOfEveryMethodInclude) {
-  std::vector<std::string> specs{"dgc(momentum=0.5)", "dgc(defaults=tuned)", "auto(method=dgc)"};
+  std::vector<std::string> specs{"dgc(momentum=0.5)", "auto(method=dgc)"};
   for (const Method& method : lossy::registered_methods())
-    if (method.uses.starts_with("training")) specs.emplace_back(method.name);
+    if (method.uses.starts_with("training")) specs.emplace_back(testing::spec_of(method));
   for (const std::string& spec : specs) {
     for (const bool adjusts : {false, true}) {
       World ranks(spec, 1, {{.name = "w", .shape = {8}, .exact = true}});

@@ -23,7 +23,7 @@ MODEL_BYTES = 2 * 4 * WIDTH**2
 RING_BYTES = 2 * 2 * MODEL_BYTES * 3 // 4
 #: Barriers and the messages that end a step take less than this, on all ranks together.
 CONTROL_BYTES = 8000
-DGC = "dgc(warmup=0,defaults=tuned)"
+DGC = "dgc(warmup=0)"
 
 
 def bytes_between_nodes():

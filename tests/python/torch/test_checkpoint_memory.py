@@ -62,7 +62,7 @@ def check_absent_momentum(rank, world):
     for wrap in (DistributedDataParallel, fully_shard):
         model = wrap(torch.nn.Linear(512, 512, bias=False))
         optimizer = torch.optim.AdamW(model.parameters())
-        state = attach(model, "dgc(warmup=0,defaults=tuned)", optimizer=optimizer, nodes=[0, 1])
+        state = attach(model, "dgc(warmup=0)", optimizer=optimizer, nodes=[0, 1])
         for _ in range(2):
             torch.save(state.state_dict(), file := io.BytesIO())
             assert 4 < file.tell() / 512**2 < 4.1
@@ -88,7 +88,7 @@ def test_load_state_dict_adds_one_copy_of_the_state():
     assert max(successes(run_ranks(check_loading, 1))) < 1.15
 
 
-def trained(front_end, side, spec="dgc(warmup=0,defaults=tuned)", steps=1):
+def trained(front_end, side, spec="dgc(warmup=0)", steps=1):
     from torch.distributed.fsdp import fully_shard
 
     model = torch.nn.Sequential(*(torch.nn.Linear(side, side, bias=False) for _ in range(16)))

@@ -15,7 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 SPECS = [
-    *("topk", "dgc(warmup=0)", "powersgd", "acpsgd", "efsign", "onebit", "randomk", "threshold"),
+    *("topk", "dgc(warmup=0)", "powersgd", "acpsgd", "efsign", "onebit", "randomk"),
+    "threshold(bound=0.01)",
     *("sidco(warmup=0)", "qsgd(feedback=true)", "gennorm", "co3", "thc", "lhc", "probcomp"),
     *("sparseloco", "lgreco", "lgc(warmup=0)", "sgc"),
 ]

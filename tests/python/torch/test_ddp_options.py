@@ -145,7 +145,11 @@ def test_groups_meshes_and_replicate_give_plain_bits():
 
 
 def check_divisor(rank, world):
-    for spec, options in [("lossless", {"order": "rank"}), ("bf16", {}), ("topk(keep=1)", {})]:
+    for spec, options in [
+        ("lossless", {"order": "rank"}),
+        ("bf16", {}),
+        ("topk(keep=1)", {}),
+    ]:
         model = DistributedDataParallel(nn.Linear(4, 2, bias=False))
         attach(model, spec, **options)
         with model.join(**ACTIVE):

@@ -40,8 +40,8 @@ from testbed.accelerator import simulation  # noqa: E402
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
-TOPK = "topk(keep=0.1,dense_below=0)"
-LOSSY = [TOPK, "dgc(keep=0.1)", "qsgd", "powersgd(matrix_rank=2)"]
+TOPK = "topk(keep=0.1,dense_below=0,defaults=plain)"
+LOSSY = [TOPK, "dgc(keep=0.1,defaults=plain)", "qsgd", "powersgd(matrix_rank=2)"]
 TWO_BY_TWO = [0, 0, 1, 1]
 
 
@@ -277,7 +277,7 @@ def fused_adam(rank, world, device):
         optimizer = torch.optim.AdamW(model.parameters(), fused=True)
         scaler = torch.amp.GradScaler(device.type)
         bound = {"optimizer": optimizer, "scaler": scaler} if is_bound else {}
-        state = attach(model, f"topk(keep=0.1,dense_below=0,delay={delay})", **bound)
+        state = attach(model, f"topk(keep=0.1,dense_below=0,delay={delay},defaults=plain)", **bound)
         weights, waits = train(model, optimizer, range(8), scaler)
         state.close()
         assert not waits

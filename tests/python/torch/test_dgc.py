@@ -23,7 +23,7 @@ def follow_the_paper(rank, world):
         optimizer = torch.optim.SGD(model.parameters(), RATE, momentum, nesterov=nesterov)
         # The paper sends 32-bit values. Its algorithm is exact, and sampling only approximates it.
         settings = f"momentum={momentum},nesterov={str(nesterov).lower()},clip={clip or 0}"
-        spec = f"dgc(keep=0.001,warmup=8,values=f32,exact=true,{settings})"
+        spec = f"dgc(keep=0.001,warmup=8,values=f32,exact=true,{settings},defaults=plain)"
         state = attach(model, spec, optimizer=optimizer)
         paper = PaperDgc(world, SIDE**2, 0.001, 8, momentum, nesterov, clip)
         expected = layer.weight.detach().double().flatten()
@@ -48,12 +48,12 @@ def test_the_published_settings_follow_the_paper_step_for_step(world):
 
 
 WARMING = (
-    "dgc(warmup=4,defaults=tuned)",
-    "dgc(keep=0.001,warmup=4)",
-    "dgc(keep=0.001,warmup=4,values=f32,way=gather)",
+    "dgc(warmup=4)",
+    "dgc(keep=0.001,warmup=4,defaults=plain)",
+    "dgc(keep=0.001,warmup=4,values=f32,way=gather,defaults=plain)",
     "topk(warmup=4,way=two_shot)",
-    "sidco(keep=0.001,warmup=4)",
-    "randomk(keep=0.001,warmup=4,unbiased=false,feedback=true)",
+    "sidco(keep=0.001,warmup=4,defaults=plain)",
+    "randomk(keep=0.001,warmup=4,unbiased=false,feedback=true,defaults=auto)",
 )
 
 

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from training_loop import take_steps
 
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
-SPARSE = "sparseloco(keep=0.1,dense_below=0)"
+SPARSE = "sparseloco(keep=0.1,dense_below=0,defaults=plain)"
 OVERLAPPED = {"sync_every": 4, "fragments": 2, "delay": 2}
 
 
@@ -120,14 +120,18 @@ def test_lossless_equals_plain_pytorch_bit_for_bit():
 
 
 def check_specs(rank, world):
-    spec = "sparseloco(keep=0.1,decay=0.5,dense_below=0)"
+    spec = "sparseloco(keep=0.1,decay=0.5,dense_below=0,defaults=plain)"
     model, optimizer = wrap(network(), spec=spec, outer_optimizer=NESTEROV)
     train(model, optimizer, 6)
     assert bits(model) == plain_diloco(network(), 6, spec=spec)
 
     exact = plain_diloco(network(), 4)
     cases = [("none", None), ("auto", None), (SPARSE, [Rule("*", spec="lossless")])]
-    for spec, rules in [*cases, ("dgc(keep=1,values=f32)", None), ("disabled", None)]:
+    for spec, rules in [
+        *cases,
+        ("dgc(keep=1,values=f32,defaults=plain)", None),
+        ("disabled", None),
+    ]:
         if spec == "disabled":
             spec, os.environ["GRADWIRE_DISABLE"] = SPARSE, "1"
         model, optimizer = wrap(network(), spec=spec, rules=rules, outer_optimizer=NESTEROV)
@@ -285,7 +289,7 @@ def check_models(rank, world):
     model = nn.ParameterList(torch.ones(3, 2, dtype=dtype).t() for dtype in dtypes)
     model.extend([torch.ones(()), torch.ones(0, 2), model[0]])
     inner, outer = torch.optim.SGD(model.parameters(), 1), partial(torch.optim.SGD, lr=2**-10)
-    optimizer = DiLoCo(model, inner, 1, "topk(keep=1)", outer_optimizer=outer)
+    optimizer = DiLoCo(model, inner, 1, "topk(keep=1,defaults=plain)", outer_optimizer=outer)
     for _ in range(8):  # each outer step is too small for bfloat16
         for p in model:
             p.grad = torch.full_like(p, rank)

@@ -29,6 +29,8 @@ from sharded_training import (
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard
 
+from testbed.specs import spec_of
+
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 NODES = [0, 0, 1, 1]
 TOPK = "topk(values=f32)"
@@ -60,7 +62,7 @@ def test_the_weights_are_those_of_ddp(nodes):
 
 def check_every_method(rank, world):
     with_state = [name for name, _ in _core.specs() if _core.describe_spec(name).state == "tensor"]
-    for spec in (s for s in with_state if is_supported(s, "FSDP2")):
+    for spec in (spec_of(s) for s in with_state if is_supported(s, "FSDP2")):
         model, optimizer, state = prepared(shard(Model(), mesh_of(world)), spec, SGD, nodes=NODES)
         before = weights(model)
         moved = train(model, optimizer, range(2)) - before
@@ -99,7 +101,10 @@ def with_a_clipped_spike(model, optimizer, _state):
 
 def check_loops(rank, world):
     # DDP subtracts the earlier mean from its bucket, and sums a norm in another order. Both round.
-    for spec in ("dgc(keep=0.5)", "dgc(keep=0.0001)"):  # The second leaves most shards zero.
+    for spec in (
+        "dgc(keep=0.5,defaults=plain)",
+        "dgc(keep=0.0001,defaults=plain)",
+    ):  # The second leaves most shards zero.
         expected, found = (train(*run[:2], range(2), 2) for run in both(spec, SGD))
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
     expected, found = (with_a_clipped_spike(*run) for run in both(TOPK, SGD))
@@ -145,7 +150,9 @@ def check_slices(rank, world, folder):
     def start(least, source=None):
         with mock.patch.object(local_group, "_LEAST_SLICED", least):
             model = shard(Model(), mesh_of(world))
-            run = prepared(model, "dgc(keep=0.01,values=f32,mask=false)", SGD, nodes=NODES)
+            run = prepared(
+                model, "dgc(keep=0.01,values=f32,mask=false,defaults=plain)", SGD, nodes=NODES
+            )
         if source and source != "hybrid":
             train(*run[:2], range(1))  # The state then has tensors of other shapes.
         if source:
@@ -183,7 +190,7 @@ def test_large_parameters_are_sliced_with_the_same_weights_and_checkpoints_resum
 
 
 def check_adam(rank, world):
-    model, optimizer, state = prepared(data_parallel(), "dgc(keep=0.01)", ADAM)
+    model, optimizer, state = prepared(data_parallel(), "dgc(keep=0.01,defaults=plain)", ADAM)
     train(model, optimizer, range(1))
     arrays = state._lossy_states()[0].means.state
     return [len(arrays.array("first.weight", kind)) for kind in _core.LossyArray]

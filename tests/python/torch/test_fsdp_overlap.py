@@ -217,7 +217,10 @@ def check_unequal_replicas(rank, world):
     expected = unequal_replicas(mesh := mesh_of(2, 2), None)
     for spec in ("lossless", "auto"):
         assert unequal_replicas(mesh, spec) == expected, spec
-    return [unequal_replicas(mesh, s) for s in ("topk(keep=0.1,dense_below=0)", "blockwise")]
+    return [
+        unequal_replicas(mesh, s)
+        for s in ("topk(keep=0.1,dense_below=0,defaults=plain)", "blockwise")
+    ]
 
 
 @pytest.mark.slow

@@ -24,8 +24,8 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch
 LIBC = ctypes.CDLL(None)
 M_MMAP_THRESHOLD = -3
 WIDTH = 128
-TOPK = "topk(keep=0.01,values=f32,defaults=tuned)"
-DGC = "dgc(warmup=0,momentum=0,values=f32,defaults=tuned)"
+TOPK = "topk(keep=0.01,values=f32)"
+DGC = "dgc(warmup=0,momentum=0,values=f32)"
 
 
 def sharded(module):

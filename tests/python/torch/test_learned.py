@@ -19,7 +19,7 @@ from testbed.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
 
-SPEC = "lgc(keep=0.01,learn=5,dense_below=64)"
+SPEC = "lgc(keep=0.01,learn=5,dense_below=64,defaults=auto)"
 SMALL = Widths((8, 16), 2, (8, 8))
 
 
@@ -103,7 +103,7 @@ def check_given(rank: int, world: int) -> Any:
     train(model, rank, range(2, 8), plain=False)
     assert state.network == data
     assert not has_training(state)
-    for spec in ("topk(keep=0.01)", "lossless"):
+    for spec in ("topk(keep=0.01,defaults=plain)", "lossless"):
         other = attach(wrapped(), spec)
         assert other.network == b""
         with pytest.raises(gradwire.ArgumentError):

@@ -73,7 +73,12 @@ def auto_shares_the_work(rank, world):
         train(model, node, steps, plain=False, optimizer=torch.optim.Adam(model.parameters()))
         return bits(model)
 
-    for spec in ["topk", "dgc(keep=0.05)", "powersgd", "lgreco(method=topk,every=2)"]:
+    for spec in [
+        "topk",
+        "dgc(keep=0.05,defaults=plain)",
+        "powersgd",
+        "lgreco(method=topk,every=2)",
+    ]:
         attach(flat := wrapped(process_group=across), spec)
         state = attach(model := wrapped(), spec, local_group="auto")
         assert adam(model, range(6)) == adam(flat, range(6)), spec

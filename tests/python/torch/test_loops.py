@@ -20,7 +20,7 @@ from torch.distributed._state_dict_utils import _copy_state_dict, _create_cpu_st
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-TOPK = "topk(keep=0.02,values=f32,defaults=tuned)"
+TOPK = "topk(keep=0.02,values=f32)"
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def check_uncompressed(rank, world):
     shapes, exempt = [(256, 256), (64, 64)], [Rule("weights.0", spec="lossless")]
     for wrap in (DistributedDataParallel, sharded):
         limit = 1.05 * gradient_bytes(wrap, "lossless", *shapes)
-        for spec in ("topk", "powersgd", "dgc(warmup=0,defaults=tuned)", "sign(way=gather)"):
+        for spec in ("topk", "powersgd", "dgc(warmup=0)", "sign(way=gather)"):
             found = gradient_bytes(wrap, spec, *shapes, rules=exempt, momentum=0.9)
             assert found < limit, (wrap, spec, found / limit)
         assert gradient_bytes(wrap, "powersgd(start=2)", *shapes) < limit, wrap

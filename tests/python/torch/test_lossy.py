@@ -82,7 +82,7 @@ def test_ranks_have_the_bits_of_one_process(world: int) -> None:
 
 def check_rules_and_dtypes(rank: int, world: int) -> list[bytes]:
     """A rule keeps a parameter exact; float64 goes by an exact exchange; bfloat16 is coded."""
-    spec = "topk(keep=0.05)"
+    spec = "topk(keep=0.05,defaults=plain)"
     model = wrapped()
     attach(model, spec, rules=[Rule("5.weight", spec="lossless")])
     train(model, rank, range(4), plain=False)
@@ -112,7 +112,7 @@ def test_rules_and_wide_floats_go_exactly() -> None:
 
 def check_decay(rank: int, world: int) -> None:
     """Weight decay inside what is compressed, once a step whatever the micro-batches."""
-    spec, decay = "dgc(keep=0.1)", 0.01
+    spec, decay = "dgc(keep=0.1,defaults=plain)", 0.01
     model = wrapped()
     attach(model, spec)
 
@@ -147,8 +147,15 @@ def test_weight_decay_goes_into_the_gradient_once_a_step() -> None:
     assert successes(run_ranks(check_decay, 2)) == [None, None]
 
 
-TRAINED = ["dgc(keep=0.05,warmup=8,schedule=0.5)", "topk(keep=0.05)", "randomk(keep=0.3)", "efsign",
-           "sidco(keep=0.05)", "terngrad", "cast(values=e4m3)"]  # fmt: skip
+TRAINED = [
+    "dgc(keep=0.05,warmup=8,schedule=0.5,defaults=plain)",
+    "topk(keep=0.05,defaults=plain)",
+    "randomk(keep=0.3,defaults=auto)",
+    "efsign",
+    "sidco(keep=0.05,defaults=plain)",
+    "terngrad",
+    "cast(values=e4m3)",
+]
 
 
 def check_training(rank: int, _world: int) -> list[tuple[float, float]]:
@@ -185,7 +192,10 @@ def check_refusals(rank: int, _world: int) -> str:
     loss_of(model, rank, 0).backward()
     assert state.stats().lossy.density == pytest.approx(0.02, rel=0.02)
     with contextlib.suppress(gradwire.ArgumentError):
-        hook("topk(keep=0.5)" if rank == 1 else "topk(keep=0.25)", model=module)
+        hook(
+            "topk(keep=0.5)" if rank == 1 else "topk(keep=0.25)",
+            model=module,
+        )
         raise AssertionError("ranks with other specs have agreed")
     return str(caught.value)
 
@@ -200,9 +210,9 @@ def test_what_cannot_be_done_is_refused() -> None:
 def check_alone(rank: int, world: int) -> float:
     """A rank alone gets what it would send."""
     model = wrapped()
-    state = attach(model, "topk(keep=0.05)")
+    state = attach(model, "topk(keep=0.05,defaults=plain)")
     train(model, 0, range(3), plain=False)
-    assert bits(model) == Loopback("topk(keep=0.05)", 1).train(3, plain=False)
+    assert bits(model) == Loopback("topk(keep=0.05,defaults=plain)", 1).train(3, plain=False)
     return state.stats().lossy.density
 
 
@@ -230,7 +240,7 @@ def test_options_that_say_nothing_for_a_lossy_spec_are_refused(monkeypatch: Any)
         with pytest.raises(gradwire.ArgumentError, match=words):
             check_arguments(Arguments("qsgd", order, exchange, None))
     options = check_arguments(Arguments(" topk( keep = 0.010, values = f32 )", None, "auto", None))
-    assert (options.spec.text, options.order) == ("topk(keep=0.01)", "rank")
+    assert (options.spec.text, options.order) == ("topk", "rank")
     monkeypatch.setenv("GRADWIRE_DISABLE", "1")
     assert check_arguments(Arguments("qsgd", None, "auto", None)).spec.text == "none"
 

@@ -8,7 +8,7 @@ from ranks import run_ranks, successes
 
 
 def check_same_weights(rank, world):
-    for spec in ("topk(warmup=4,way={})", "dgc(keep=0.05,way={})"):
+    for spec in ("topk(warmup=4,way={})", "dgc(keep=0.05,way={},defaults=plain)"):
         found = []
         for way in ("gather", "two_shot", "smaller"):
             state = attach(model := wrapped(), spec.format(way))

@@ -23,7 +23,9 @@ from torch.testing import assert_close  # noqa: E402
 pytestmark = pytest.mark.timeout(300)
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
-DENSE_DGC = "dgc(keep=1,mask=false,values=f32,exact=true)"  # momentum SGD, up to rounding
+DENSE_DGC = (
+    "dgc(keep=1,mask=false,values=f32,exact=true,defaults=plain)"  # momentum SGD, up to rounding
+)
 needs_cpu_scaler = pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="needs 2.3")
 
 
@@ -195,8 +197,8 @@ def check_momentum_sgd(rank, world):
         optimizer = sgd(momentum=0.9, foreach=True, **options)
         assert_close(fit(rank, spec, optimizer, **loop), fit(rank, None, optimizer, **loop))
     for dtype in DTYPES[: 3 if torch.__version__ >= "2.9" else 1]:  # for mse_loss on the CPU
-        found = fit(rank, "dgc(keep=0.1)", sgd(momentum=0.5), dtype=dtype)
-        wanted = fit(rank, "dgc(keep=0.1,momentum=0.5)", sgd(), dtype=dtype)
+        found = fit(rank, "dgc(keep=0.1,defaults=plain)", sgd(momentum=0.5), dtype=dtype)
+        wanted = fit(rank, "dgc(keep=0.1,momentum=0.5,defaults=plain)", sgd(), dtype=dtype)
         assert_close(found, wanted, rtol=0, atol=0)
     case = unittest.TestCase()
     with (case.assertNoLogs if rank else case.assertLogs)("gradwire", "WARNING") as logs:
@@ -206,14 +208,14 @@ def check_momentum_sgd(rank, world):
 
     # The authors' weight decay: dense, after the exchange, with a momentum of its own.
     model = wrapped()
-    attach(model, "dgc(keep=0.1)")
+    attach(model, "dgc(keep=0.1,defaults=plain)")
     buffers = [torch.zeros_like(p) for p in model.parameters()]
     for step in range(5):
         model.zero_grad()
         loss_of(model, rank, step).backward()
         for p, buffer in zip(model.parameters(), buffers, strict=True):
             p.data -= 0.1 * (p.grad + buffer.mul_(0.9).add_(0.1 * p.data))
-    found = fit(rank, "dgc(keep=0.1)", sgd(momentum=0.9, weight_decay=0.1))
+    found = fit(rank, "dgc(keep=0.1,defaults=plain)", sgd(momentum=0.9, weight_decay=0.1))
     assert_close(found, list(model.parameters()), rtol=0, atol=1e-4)  # values are sent as float16
 
 
@@ -295,7 +297,7 @@ def test_the_scaled_residuals_of_an_old_checkpoint_keep_their_weight():
 
 def check_join(rank, world):
     model = wrapped()
-    attach(model, "dgc(keep=0.1)")
+    attach(model, "dgc(keep=0.1,defaults=plain)")
     optimizer = SGD(model.parameters(), 0.1, momentum=0.5)
     for steps in (2 * rank, 2):
         with model.join():

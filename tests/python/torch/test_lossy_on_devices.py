@@ -25,7 +25,7 @@ from testbed.accelerator import simulation  # noqa: E402
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
-TOPK = "topk(keep=0.02)"
+TOPK = "topk(keep=0.02,defaults=plain)"
 TWO_BY_TWO = [0, 0, 1, 1]
 
 
@@ -47,7 +47,14 @@ def trained(model, spec):
 def dtypes(rank, world, device):
     gloo = begin(range(world))
     for dtype in (torch.bfloat16, torch.float16):
-        for spec in (TOPK, "dgc(keep=0.01,warmup=3)", "powersgd", "qsgd", "efsign", "lgreco"):
+        for spec in (
+            TOPK,
+            "dgc(keep=0.01,warmup=3,defaults=plain)",
+            "powersgd",
+            "qsgd",
+            "efsign",
+            "lgreco",
+        ):
             found = [
                 trained(DistributedDataParallel(Model(at).to(dtype), process_group=group), spec)
                 for at, group in [(device, None), (CPU, gloo)]
@@ -93,7 +100,7 @@ def overflow_and_unused(rank, world, device):
         assert skipped == [step == 2 for step in range(6)]
         return [p.tolist() for p in model.parameters()]
 
-    for spec in (TOPK, "dgc(keep=0.02)", "powersgd"):
+    for spec in (TOPK, "dgc(keep=0.02,defaults=plain)", "powersgd"):
         assert run(device, None, spec) == run(CPU, gloo, spec, local_group="auto"), spec
 
 
@@ -111,7 +118,10 @@ def slices(rank, world, device, labels):
     begin(labels)
     mesh = dist.init_device_mesh(device.type, (world,))
     # A denser warm-up would exceed FSDP2's bytes, and so be cut short there but not under DDP.
-    for spec in (TOPK, "dgc(keep=0.01,warmup=3,schedule=0.0625/0.03/0.02,values=f32)"):
+    for spec in (
+        TOPK,
+        "dgc(keep=0.01,warmup=3,schedule=0.0625/0.03/0.02,values=f32,defaults=plain)",
+    ):
         local_group._LEAST_SLICED = 2**20
         expected = trained(replicated(device), spec)
         local_group._LEAST_SLICED = 4000

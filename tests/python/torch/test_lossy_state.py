@@ -54,7 +54,7 @@ def check_resumed(rank: int, world: int) -> Any:
         assert bytes(resumed.state_dict()["lossy"]) == bytes(stats_of(whole).state_dict()["lossy"])
         states[spec] = kept
     load_other_states(states)
-    return states["topk(keep=0.05,values=int8)"]
+    return states["topk(keep=0.05,values=int8,defaults=plain)"]
 
 
 def stats_of(model: Any) -> Any:
@@ -64,7 +64,7 @@ def stats_of(model: Any) -> Any:
 
 
 def load_other_states(states: dict[str, Any]) -> None:
-    state = attach(wrapped(), "topk(keep=0.05)")
+    state = attach(wrapped(), "topk(keep=0.05,defaults=plain)")
     exact = attach(wrapped(), "lossless")
     quantized = states["qsgd(way=gather)"]
     for loading, saved in [(state, quantized), (exact, quantized), (state, exact.state_dict())]:
@@ -77,7 +77,7 @@ def load_other_states(states: dict[str, Any]) -> None:
 
 def check_more_ranks(rank: int, world: int, states: list[Any]) -> list[bytes]:
     model = wrapped()
-    state = attach(model, "topk(keep=0.05,values=int8)")
+    state = attach(model, "topk(keep=0.05,values=int8,defaults=plain)")
     with pytest.raises(gradwire.ArgumentError, match=r"merge\(\) makes states"):
         state.load_state_dict(states[1])
     state.load_state_dict(merge_states(states, rank, world))
@@ -119,7 +119,7 @@ def check_not_finite(rank: int, world: int) -> Any:
     """One rank has a NaN in a step's second bucket: all get an error, and what the ranks had sent
     in the first one comes with later steps."""
     model = DistributedDataParallel(Given(), bucket_cap_mb=0.001)
-    state = attach(model, "topk(keep=0.02)")
+    state = attach(model, "topk(keep=0.02,defaults=plain)")
     applied = torch.zeros(40, 60)
     message = ""
     for step in range(5):
@@ -156,7 +156,7 @@ def test_a_gradient_that_is_not_finite_is_an_error_on_all_ranks(world: int) -> N
 
 def check_facts(rank: int, world: int) -> list[str]:
     model = wrapped()
-    state = attach(model, "dgc(keep=0.05)")
+    state = attach(model, "dgc(keep=0.05,defaults=plain)")
     optimizer = sgd(model, plain=True)
     errors = []
     for call in ("set_keep", "set_learning_rate_ratio"):
@@ -200,7 +200,7 @@ def test_ranks_that_differ_in_facts_are_told() -> None:
 def check_kept_rates(rank: int, world: int) -> None:
     """What is kept is scaled once by the ratio of the rates."""
     model = DistributedDataParallel(Given())
-    state = attach(model, "topk(keep=0.1)")
+    state = attach(model, "topk(keep=0.1,defaults=plain)")
     a, b = given(rank, 0)
     model(a, b).backward()
     sent = model.module.last.grad.clone()

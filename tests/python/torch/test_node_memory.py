@@ -32,7 +32,7 @@ pytestmark = [
 ]
 
 NODES, PER_NODE, LAYERS = 2, 3, 24
-DGC = "dgc(warmup=0,defaults=tuned)"
+DGC = "dgc(warmup=0)"
 FRONT_ENDS = ["DDP", "DDP with a group", "FSDP2", "HSDP", "ShardedOptimizer", "DiLoCo"]
 WIDTH = 384
 

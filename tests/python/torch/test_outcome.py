@@ -25,7 +25,7 @@ from torch.utils.checkpoint import checkpoint
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 WIDTH = 128
-DGC = "dgc(warmup=0,defaults=tuned)"
+DGC = "dgc(warmup=0)"
 SGD = {"kind": torch.optim.SGD, "momentum": 0.9}
 ADVICE = "Use 10 times the limit of dense training, and no more"
 OTHERS = ("DDP by node", "FSDP2", "HSDP", "ShardedOptimizer")

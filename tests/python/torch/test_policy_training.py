@@ -39,7 +39,7 @@ def lgreco_does_not_depend_on_buckets_or_transport(rank, world):
 
 
 def rules_apply_momentum_once_and_count_their_bytes(rank, world):
-    rules = [Rule("3.*", spec="dgc(keep=1,mask=false,values=f32,exact=true)")]
+    rules = [Rule("3.*", spec="dgc(keep=1,mask=false,values=f32,exact=true,defaults=plain)")]
     found, wanted = (trained(rank, "none", r, plain=False)[0] for r in (rules, None))
     assert_close(found.state_dict(), wanted.state_dict())
     rules = [Rule("3.weight", spec="topk"), Rule("0.weight", spec="qgz")]
@@ -53,7 +53,10 @@ def rules_apply_momentum_once_and_count_their_bytes(rank, world):
 def auto_switches_to_the_users_group_and_back(rank, world):
     """These methods lose nothing, so that the result does not depend on what is chosen."""
     wanted, _ = trained(rank, "none", steps=14, plain=False)
-    for method in ("topk(keep=1)", "dgc(keep=1,mask=false,values=f32,exact=true)"):
+    for method in (
+        "topk(keep=1,defaults=plain)",
+        "dgc(keep=1,mask=false,values=f32,exact=true,defaults=plain)",
+    ):
         model, state = trained(rank, f"auto(method={method},every=2)", steps=14, plain=False)
         assert_close(model.state_dict(), wanted.state_dict())
         assert (state.stats().plain_bytes > 0) == ("topk" in method)

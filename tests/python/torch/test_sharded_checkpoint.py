@@ -21,8 +21,8 @@ from torch.distributed.tensor import DTensor, Shard
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 # Every matrix is lossy, however small its shards are.
-TOPK = "topk(keep=0.1,min_count=1)"
-DGC = "dgc(keep=0.1,warmup=4,dense_vectors=true,min_count=1)"
+TOPK = "topk(keep=0.1,min_count=1,defaults=plain)"
+DGC = "dgc(keep=0.1,warmup=4,dense_vectors=true,min_count=1,defaults=plain)"
 ONEBIT = "onebit(dense_below=0)"
 STEPS = 2
 
@@ -164,7 +164,7 @@ def check_restarted_state(folder, square, tall):
     assert_inherited(run, saved)
     assert all(gradient.isfinite().all() for gradient in run.backward(STEPS).values())
 
-    spec, warnings = "topk(keep=0.1,min_count=1,dense_below=45)", []
+    spec, warnings = "topk(keep=0.1,min_count=1,dense_below=45,defaults=plain)", []
     Run(tall, spec).save(folder)
     logging.getLogger("gradwire.torch").addFilter(lambda r: warnings.append(r.getMessage()))
     run = Run(square, spec).load(folder)  # shards of 48 and of 42 elements
@@ -173,7 +173,7 @@ def check_restarted_state(folder, square, tall):
 
 
 def check_policy(folder, square, tall):
-    spec = "lgreco(method=topk(keep=0.1,min_count=1),every=1)"
+    spec = "lgreco(method=topk(keep=0.1,min_count=1,defaults=plain),every=1)"
     old = Run(square, spec).save(folder)
     run = Run(tall, spec).load(folder)
     assert_inherited(run, arrays_of(old, "residual"))

@@ -42,7 +42,7 @@ def check_like_ddp(rank, world):
         assert state.stats().size_fraction < 0.5
     assert state.plan()["first.weight"].startswith("topk")
     # DDP subtracts the earlier mean from its bucket, which rounds: 1e-7 of a gradient per step.
-    spec = "dgc(keep=0.5)"
+    spec = "dgc(keep=0.5,defaults=plain)"
     expected = train(*prepared(data_parallel(), spec, SGD)[:2], range(2), 2)
     found = train(*prepared(shard(Model(), mesh), spec, SGD)[:2], range(2), 2)
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)

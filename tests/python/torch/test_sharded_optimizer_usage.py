@@ -354,7 +354,7 @@ def check_join(rank, world):
         assert train_unevenly(rank, True, spec) == train_unevenly(rank, False, spec)
     with pytest.raises(gradwire.ArgumentError, match="divide_by_initial_world_size"):
         Join([make()[1]], divide_by_initial_world_size=False)
-    return train_unevenly(rank, True, "topk(keep=0.5,dense_below=0)")
+    return train_unevenly(rank, True, "topk(keep=0.5,dense_below=0,defaults=plain)")
 
 
 @pytest.mark.slow

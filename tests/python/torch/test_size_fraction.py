@@ -1,6 +1,5 @@
 """``size_fraction`` divides by the same dense bytes for every lossy method."""
 
-import gradwire
 import pytest
 import torch
 import torch.distributed as dist
@@ -11,6 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from testbed.links import open_socket_bytes
+from testbed.specs import lossy_specs
 
 WORLD, WIDTH, STEPS = 4, 256, 2
 MODEL_BYTES = 2 * 4 * WIDTH**2
@@ -18,7 +18,7 @@ MODEL_BYTES = 2 * 4 * WIDTH**2
 ALL_REDUCE_BYTES = 2 * MODEL_BYTES * (WORLD - 1) // WORLD
 
 #: `delta_dnn` is for files, `optimus` for messages between pipeline stages, and `choco` for gossip.
-METHODS = sorted(set(gradwire.lossy_methods()) - {"delta_dnn", "optimus", "choco"})
+METHODS = sorted(set(lossy_specs()) - {"delta_dnn", "optimus", "choco"})
 VARIANTS = [
     *(f"{name}(way={way})" for name in ("topk", "qsgd") for way in ("gather", "two_shot")),
     *("dgc(warmup=0)", "topk(start=2)", "randomk(way=gather)", "blockwise"),

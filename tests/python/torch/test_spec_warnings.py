@@ -1,4 +1,4 @@
-"""A spec that would change training in silence warns once; `defaults=tuned` needs none."""
+"""A spec means what it says, and one that does not suit the job warns once."""
 
 import logging
 import os
@@ -35,30 +35,26 @@ def warnings_of(rank, spec, optimizer, **options):
 def check_warnings(rank, world):
     adam = torch.optim.AdamW
     for spec, optimizer, expected in [
-        ("dgc(keep=0.001)", MOMENTUM, "min_count=224, delay=compensate, warmup=300, values=int4"),
-        ("auto(method=topk(keep=0.5))", SGD, "Add defaults=tuned"),
-        ("dgc", SGD, "up to 10 times as large"),
+        ("dgc(keep=0.001)", MOMENTUM, None),
+        ("auto(method=topk(keep=0.5))", SGD, None),
         ("onebit", adam, "meant for SGD"),
         ("lgc", adam, "meant for SGD"),
-        ("lgc(decoder=nonlinear,start=9)", MOMENTUM, "project=true"),
-        ("lgc(decoder=nonlinear,start=9,project=true)", MOMENTUM, None),
+        ("lgc(decoder=nonlinear,start=9,project=false)", MOMENTUM, "project=true"),
+        ("lgc(decoder=nonlinear,start=9)", MOMENTUM, None),
         ("sign", SGD, "majority vote"),
-        ("threshold", adam, "bound of 0.01 is absolute"),
-        ("threshold(values=f16,defaults=tuned)", SGD, "bound of 0.01 is absolute"),
-        ("auto(method=threshold)", SGD, "bound of 0.01 is absolute"),
-        ("threshold(bound=0.01,defaults=tuned)", SGD, None),
+        ("threshold(bound=0.01)", SGD, None),
         ("dgc(keep=0.001,defaults=plain)", SGD, None),
         ("dgc(momentum=0.9)", SGD, None),
         ("topk(keep=0.1,defaults=auto)", SGD, None),
         ("dgc", MOMENTUM, None),
         ("powersgd(matrix_rank=2)", MOMENTUM, None),
         *((spec, MOMENTUM, None) for spec in ("onebit", "efsign", "terngrad", "lgc")),
-        *(("dgc(keep=0.01,defaults=tuned)", one, None) for one in (SGD, MOMENTUM, adam)),
+        *(("dgc(keep=0.01)", one, None) for one in (SGD, MOMENTUM, adam)),
     ]:
         found = [bool(expected) and expected in line for line in warnings_of(rank, spec, optimizer)]
         assert found == ([True] if expected and rank == 0 else []), spec
 
-    heard = warnings_of(rank, "lgc(decoder=nonlinear,start=9)", adam)
+    heard = warnings_of(rank, "lgc(decoder=nonlinear,start=9,project=false)", adam)
     assert rank or (len(heard) == 2 and "project=true" in heard[0] and "for SGD" in heard[1])
 
     heard, model = listen(), wrapped()
@@ -72,21 +68,18 @@ def check_warnings(rank, world):
         assert rank or "under Muon" in heard[-1]
     state.close()
 
-    rules = [Rule("0.weight", spec="topk(keep=0.1)")]
-    heard = warnings_of(rank, "qsgd", SGD, rules=rules)
-    assert rank or [line.partition(": ")[0] for line in heard] == ["topk(keep=0.1)"]
     heard = listen()
-    ShardedOptimizer(torch.optim.SGD, make_module().parameters(), spec="topk(keep=0.1)", lr=1)
-    assert rank or "defaults=tuned" in heard[0]
+    ShardedOptimizer(torch.optim.SGD, make_module().parameters(), spec="sign", lr=1)
+    assert rank or "majority vote" in heard[0]
     heard, module = listen(), make_module()
-    DiLoCo(module, SGD(module.parameters()), spec="topk(keep=0.1)", fragments=3)
+    DiLoCo(module, SGD(module.parameters()), spec="sign", fragments=3)
     assert len(heard) == (rank == 0)
 
     # One method's warning does not hide another's, and two rules do not repeat one.
-    rules = [Rule("0.weight", spec="terngrad"), Rule("*.weight", spec="threshold(values=f16)")]
-    for spec, words in [("threshold", ()), ("sign", ("majority vote",))]:
+    rules = [Rule("0.weight", spec="terngrad"), Rule("*.weight", spec="sign(way=gather)")]
+    for spec in ("sign", "onebit"):
         text = "\n".join(warnings_of(rank, spec, adam, rules=rules))
-        for expected in ("is absolute", "meant for SGD", *words):
+        for expected in ("majority vote", "meant for SGD"):
             assert text.count(expected) == (rank == 0), (spec, expected)
 
 
@@ -110,21 +103,21 @@ def distance(spec, momentum):
 
 def check_step_sizes(rank, world):
     for momentum in (0, 0.9):
-        found = distance("dgc(mask=false,defaults=tuned)", momentum)
+        found = distance("dgc(mask=false)", momentum)
         assert found == pytest.approx(distance("none", momentum), rel=0.1)
-    assert distance("dgc", 0) > 2 * distance("none", 0)  # as released
+    assert distance("dgc(momentum=0.9)", 0) > 2 * distance("none", 0)
 
 
 @pytest.mark.slow
-def test_tuned_dgc_takes_steps_of_the_optimizers_size():
+def test_dgc_takes_steps_of_the_optimizers_size():
     successes(run_ranks(check_step_sizes, 2))
 
 
 def check_disabled(rank, world):
     os.environ["GRADWIRE_DISABLE"] = "1"
-    (line,) = warnings_of(rank, "dgc(keep=0.1)", SGD)
+    (line,) = warnings_of(rank, "dgc(momentum=0.9)", SGD)
     assert "the momentum of 0.9 that dgc applies is gone" in line
-    for spec in ("dgc(defaults=tuned)", "dgc(momentum=0)", "topk(keep=0.1)"):
+    for spec in ("dgc", "dgc(momentum=0)", "topk(keep=0.1)"):
         assert warnings_of(rank, spec, SGD) == []
 
 
@@ -134,16 +127,16 @@ def test_disabling_dgc_says_that_its_momentum_is_gone():
 
 def check_resume(rank, world):
     weights = []
-    for spec in ("topk(keep=0.1)", "topk(keep=0.1,defaults=auto)"):
+    for spec in ("topk", "topk(keep=0.01)", "\ufeffTopK( keep = 0.01 )\r\n\r\n"):
         first, second = wrapped(), wrapped()
-        saving = attach(first, "topk(keep=0.1)")
+        saving = attach(first, "topk")
         train(first, rank, range(2), plain=True)
         attach(second, spec).load_state_dict(saving.state_dict())
         train(second, rank, range(2), plain=True)
         weights.append(bits(second))
-    assert weights[0] == weights[1]
+    assert weights[0] == weights[1] == weights[2]
 
 
 @pytest.mark.slow
-def test_silencing_the_warning_keeps_checkpoints_and_results():
+def test_naming_a_default_keeps_checkpoints_and_results():
     successes(run_ranks(check_resume, 2))

@@ -164,7 +164,7 @@ def test_the_manual_has_the_current_table():
         ("qsgd", "none", 0),
         ("qsgd(feedback=true)", "tensor", 4),
         ("randomk", "tensor", 4),
-        ("randomk(keep=0.1)", "none", 0),
+        ("randomk(unbiased=true)", "none", 0),
         ("topk(feedback=false,force=true)", "none", 0),
         ("dgc", "tensor", 8),
         ("onebit(feedback=false,force=true)", "shard", 4),

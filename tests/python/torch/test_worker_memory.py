@@ -40,7 +40,7 @@ pytestmark = [
 ]
 
 NODES, PER_NODE, WIDTH, SHALLOW, DEEP = 2, 2, 384, 4, 28
-DGC = "dgc(warmup=0,defaults=tuned)"
+DGC = "dgc(warmup=0)"
 
 #: The float32 copies of the model that a node's ranks hold, and those that their workers inherit.
 COPIES = {

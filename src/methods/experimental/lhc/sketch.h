@@ -16,7 +16,7 @@
 // before anything is sent. Where it would get stuck, a block is taken out of the sketch and sent
 // *directly*: behind the cells in the same payload. So the sums are exact in any case, and there is
 // no second exchange. With `cells` = 0 all blocks are sent directly, which takes fewer bytes than
-// any sketch and less time: docs/experimental.md says why the sketch is here all the same.
+// any sketch and less time. The sketch is here all the same, because it is the paper's method.
 #pragma once
 
 #include <cstddef>

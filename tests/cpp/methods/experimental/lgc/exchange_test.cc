@@ -35,7 +35,7 @@ std::vector<std::size_t> places_of(const Floats& values) {
 }
 
 TEST(LossyLearned, TheLeadersPlacesGoByTurns) {
-  World ranks("lgc(keep=0.01,values=f32,feedback=false,force=true)", 3, kPair);
+  World ranks("lgc(keep=0.01,values=f32,feedback=false,force=true,defaults=auto)", 3, kPair);
   for (unsigned step = 0; step < 4; ++step) {
     ranks.step(10 * step);
     const Floats mean = testing::true_mean(ranks.n, 3, 10 * step);
@@ -48,7 +48,7 @@ TEST(LossyLearned, TheLeadersPlacesGoByTurns) {
 }
 
 TEST(LossyLearned, StepsWithoutANetworkLeaveSamples) {
-  World ranks("lgc(keep=0.01,values=f32,learn=2)", 2, kPair);
+  World ranks("lgc(keep=0.01,values=f32,learn=2,defaults=auto)", 2, kPair);
   for (std::uint64_t step = 0; step < 2; ++step) {
     EXPECT_TRUE(ranks.states[0]->wants_samples());
     EXPECT_FALSE(ranks.states[0]->wants_network());
@@ -77,7 +77,7 @@ TEST(LossyLearned, StepsWithoutANetworkLeaveSamples) {
 
 /// With a code that says everything the mean of codes is the mean of the values.
 TEST(LossyLearned, TheMeanOfCodesIsDecoded) {
-  World ranks("lgc(keep=0.01,learn=0,feedback=false,force=true)", 3, kPair);
+  World ranks("lgc(keep=0.01,learn=0,feedback=false,force=true,defaults=auto)", 3, kPair);
   for (unsigned step = 0; step < 3; ++step) {
     ranks.step(10 * step);
     const Floats mean = testing::true_mean(ranks.n, 3, 10 * step);
@@ -93,7 +93,7 @@ TEST(LossyLearned, TheMeanOfCodesIsDecoded) {
 TEST(LossyLearned, RanksAddTheirInnovationsToTheLeadersValues) {
   World ranks(
       "lgc(keep=0.01,learn=0,mode=server,innovation=0.002,values=f32,feedback=false,"
-      "force=true)",
+      "force=true,defaults=auto)",
       3, kPair);
   ranks.step(1);
   const Floats leader = gradient(ranks.n, 1);
@@ -131,36 +131,36 @@ double missing_after_many_steps(const std::string& spec, bool is_shared) {
 }
 
 TEST(LossyLearned, NothingIsLostOverManySteps) {
-  EXPECT_LT(missing_after_many_steps("lgc(keep=0.2)", false), 0.05);
-  EXPECT_LT(missing_after_many_steps("lgc(keep=0.2,learn=0)", false), 0.05);
+  EXPECT_LT(missing_after_many_steps("lgc(keep=0.2,defaults=auto)", false), 0.05);
+  EXPECT_LT(missing_after_many_steps("lgc(keep=0.2,learn=0,defaults=auto)", false), 0.05);
   // The leader's values stand for those of all ranks: for gradients that have much in common.
-  const char* server = "lgc(keep=0.2,learn=0,mode=server,innovation=0.1)";
+  const char* server = "lgc(keep=0.2,learn=0,mode=server,innovation=0.1,defaults=auto)";
   EXPECT_LT(missing_after_many_steps(server, true), 0.05);
 }
 
 TEST(LossyLearned, TheNetworkIsPartOfTheState) {
-  World ranks("lgc(keep=0.001,learn=0)", 2, kPair);
+  World ranks("lgc(keep=0.001,learn=0,defaults=auto)", 2, kPair);
   ranks.step(1);
-  World others("lgc(keep=0.001,learn=0)", 2, kPair);
+  World others("lgc(keep=0.001,learn=0,defaults=auto)", 2, kPair);
   for (unsigned r = 0; r < 2; ++r) {
-    others.states[r] = std::make_unique<LossyState>("lgc(keep=0.001,learn=0)", r, 2);
+    others.states[r] = std::make_unique<LossyState>("lgc(keep=0.001,learn=0,defaults=auto)", r, 2);
     others.states[r]->load(ranks.states[r]->save());
     EXPECT_TRUE(std::ranges::equal(others.states[r]->network(), ranks.states[r]->network()));
   }
   const std::vector<Bytes> saved{ranks.states[0]->save(), ranks.states[1]->save()};
-  LossyState wider("lgc(keep=0.001,learn=0)", 2, 3);
+  LossyState wider("lgc(keep=0.001,learn=0,defaults=auto)", 2, 3);
   wider.load(LossyState::merge(saved, 2, 3));
   EXPECT_FALSE(wider.wants_network());
 
-  LossyState without("lgc(keep=0.001,learn=0)", 1, 2);
+  LossyState without("lgc(keep=0.001,learn=0,defaults=auto)", 1, 2);
   const std::vector<Bytes> mixed{saved[0], without.save()};
   testing::refusal(ErrorKind::invalid_argument, [&] { LossyState::merge(mixed, 0, 2); });
 }
 
 TEST(LossyLearned, ANetworkThatSomeHaveIsRefusedByAll) {
   for (const bool other : {false, true}) {
-    World ranks("lgc(keep=0.001,learn=0)", 2, kPair);
-    ranks.states[1] = std::make_unique<LossyState>("lgc(keep=0.001,learn=0)", 1, 2);
+    World ranks("lgc(keep=0.001,learn=0,defaults=auto)", 2, kPair);
+    ranks.states[1] = std::make_unique<LossyState>("lgc(keep=0.001,learn=0,defaults=auto)", 1, 2);
     if (other) ranks.states[1]->set_network(TestNetwork{}.bytes());
     ranks.buckets[1] = LossyBucket(*ranks.states[1], 0, DType::f32, kPair);
     EXPECT_NE(ranks.buckets[0].agreement(), ranks.buckets[1].agreement());
@@ -186,7 +186,7 @@ TEST(LossyLearned, RefusesNetworksThatAreNoneAndMethodsThatHaveNone) {
 TEST(LossyLearned, ACodeThatIsNotFiniteIsRefused) {
   TestNetwork wild;
   wild.size = 1e18F;
-  World ranks("lgc(keep=0.01,learn=0)", 2, kPair);
+  World ranks("lgc(keep=0.01,learn=0,defaults=auto)", 2, kPair);
   for (const auto& state : ranks.states) state->set_network(wild.bytes());
   const std::vector<Bytes> before{ranks.states[0]->save(), ranks.states[1]->save()};
   for (unsigned r = 0; r < 2; ++r) ranks.data[r] = gradient(ranks.n, r);

@@ -9,10 +9,10 @@ namespace {
 constexpr const char* kLearningSpecs[] = {
     "lgc(learn=3)",
     "lgc(learn=3,mode=server)",
-    "lgc(keep=0.001,start=1,learn=2,decoder=nonlinear)",
-    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,mode=server)",
-    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,project=true)",
-    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,project=true,mode=server)",
+    "lgc(keep=0.001,start=1,learn=2,decoder=nonlinear,defaults=auto)",
+    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,mode=server,defaults=auto)",
+    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,project=true,defaults=auto)",
+    "lgc(keep=0.001,start=2,learn=1,decoder=nonlinear,project=true,mode=server,defaults=auto)",
 };
 
 void run_learning_until(testing::World& ranks, std::uint64_t end) {

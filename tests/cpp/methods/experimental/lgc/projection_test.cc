@@ -68,7 +68,8 @@ FeedbackOutcome observe_feedback(const std::string& spec, unsigned world, const 
 }
 
 std::string feedback_spec(std::string_view mode, bool projects) {
-  return formatted("lgc(keep=0.05,values=int4,innovation=0.01,mode={},project={})", mode, projects);
+  return formatted("lgc(keep=0.05,values=int4,innovation=0.01,mode={},project={},defaults=auto)",
+                   mode, projects);
 }
 
 Bytes random_network(float size, std::uint64_t seed) {
@@ -123,8 +124,10 @@ TEST(LgcProjection, ANetworkThatOverflowsFailsTheStep) {
 TEST(LgcProjection, APerfectNetworkDeliversTheValuesAtTheirOwnIndices) {
   for (const char* mode : {"ring", "server"}) {
     testing::World ranks(
-        formatted("lgc(keep=1,learn=0,feedback=false,force=true,project=true,mode={})", mode), 1,
-        projected_tensors());
+        formatted(
+            "lgc(keep=1,learn=0,feedback=false,force=true,project=true,mode={},defaults=auto)",
+            mode),
+        1, projected_tensors());
     for (unsigned step = 0; step < 4; ++step) {
       ranks.step(step);
       const testing::Floats sent = testing::gradient(ranks.n, step);
@@ -146,18 +149,18 @@ bool advises_projection(const LossyState& state) {
 
 TEST(LgcProjection, TheWarningNamesItWhereFeedbackCanDiverge) {
   for (const char* spec : {
-           "lgc(decoder=nonlinear)",
-           "lgc(decoder=nonlinear,mode=server)",
-           "lgc(decoder=nonlinear,decay=0.99)",
+           "lgc(decoder=nonlinear,project=false)",
+           "lgc(decoder=nonlinear,project=false,mode=server)",
+           "lgc(decoder=nonlinear,project=false,decay=0.99)",
            "lgc(defaults=plain)",
        })
     EXPECT_TRUE(advises_projection(LossyState(spec, 0, 2))) << spec;
   for (const char* spec : {
            "lgc",
            "lgc(mode=server)",
-           "lgc(decoder=nonlinear,project=true)",
-           "lgc(decoder=nonlinear,decay=0)",
-           "lgc(decoder=nonlinear,feedback=false,force=true)",
+           "lgc(decoder=nonlinear)",
+           "lgc(decoder=nonlinear,project=false,decay=0)",
+           "lgc(decoder=nonlinear,project=false,feedback=false,force=true)",
        })
     EXPECT_FALSE(advises_projection(LossyState(spec, 0, 2))) << spec;
 }
@@ -166,12 +169,16 @@ TEST(LgcProjection, TheWarningFollowsAGivenNetwork) {
   LossyState linear("lgc", 0, 2);
   linear.set_network(untrained_network("nonlinear"));
   EXPECT_TRUE(advises_projection(linear));
-  LossyState nonlinear("lgc(decoder=nonlinear)", 0, 2);
+  LossyState nonlinear("lgc(decoder=nonlinear,project=false)", 0, 2);
   nonlinear.set_network(untrained_network("linear"));
   EXPECT_FALSE(advises_projection(nonlinear));
 }
 
-TEST(LgcProjection, OnlyASpecThatUsesItSpellsItOut) {
+TEST(LgcProjection, IsTheDefaultOfTheNonlinearDecoder) {
+  EXPECT_EQ(LossyState("lgc(decoder=nonlinear,project=true)", 0, 1).spec(),
+            "lgc(decoder=nonlinear)");
+  EXPECT_EQ(LossyState("lgc(decoder=nonlinear,defaults=tuned)", 0, 1).spec(),
+            "lgc(decoder=nonlinear,project=false)");
   EXPECT_EQ(LossyState("lgc(project=false)", 0, 1).spec(), "lgc");
   EXPECT_EQ(LossyState("lgc(project=true)", 0, 1).spec(), "lgc(project=true)");
 }
