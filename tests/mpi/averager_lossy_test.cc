@@ -43,6 +43,9 @@ struct HandWritten {
       if (state.has_momentum(tensor.name)) state.adjust(tensor.name, {.momentum = 0.9F});
     mpi::allreduce(bucket, values.data(), comm);
     state.end_step(true);
+    // The averager gives a velocity the size of a gradient.
+    if (state.has_momentum(tensors.front().name))
+      for (float& value : values) value *= static_cast<float>(1 - 0.9);
     return values;
   }
 };
@@ -85,6 +88,7 @@ TEST(LossyAverager, ResumesEveryMethodBitForBit) {
     for (float& value : std::span(values).subspan(averager.offset(3) / sizeof(float)))
       value = std::bit_cast<float>(std::bit_cast<std::uint32_t>(value) & 0xFFFF0000U);
     averager.average(values);
+    read_settings(averager);
     averager.resync(values);
     return Bytes(bytes_of(values).begin(), bytes_of(values).end());
   };
@@ -152,7 +156,13 @@ TEST(LossyAverager, RefusesAWrongCheckpointOnAllRanksAndChangesNothing) {
 TEST(LossyAverager, SavesTheDocumentedBytes) {
   if (world_size() > 1) GTEST_SKIP();
   const ParameterInfos model{{.name = "w", .shape = {2, 2}}};
-  Bytes expected{'G', 'W', 'A', 'V', 1, 0, 1, 0, 1, 1, 1, 'w', 0, 0};
+  Bytes expected{'G', 'W', 'A', 'V', 2, 0, 1, 0, 1, 1, 1, 'w', 0};
+  expected.resize(expected.size() + 3 + 8 + 1);   // the flags, the trace and no norms
+  for (const std::uint8_t zeros : Bytes{9, 1}) {  // the scale and the best ratio
+    expected.push_back(zeros);
+    expected.resize(expected.size() + sizeof(double) * zeros);
+  }
+  expected.resize(expected.size() + 5);  // the tensor's empty lists
   ByteWriter(expected).u64(hash64(expected));
   LossyState state("topk", 0, 1);
   state.add_tensor({.name = "w", .shape = {2, 2}});
@@ -172,6 +182,7 @@ TEST(LossyAverager, LeavesTheStateOfAParameterThatNoRankUsed) {
   pausing.begin(values);
   pausing.ready(0);
   pausing.finish();
+  read_settings(pausing);
   Values after_pause = flat_step(pausing, 1);
   Values expected = flat_step(steady, 1);
   for (const std::size_t p : {1, 2})
@@ -200,7 +211,8 @@ TEST(LossyAverager, ShortensTheOptimizersMomentumByTheDelay) {
 }
 
 TEST(LossyAverager, AppliesMomentumOnceAndWarnsWhereItCannot) {
-  // Returns the factor on a constant gradient of the bias in the second step, and the warnings.
+  // Returns the factor on a constant gradient of the bias in the second step, and the warnings. A
+  // momentum m that is taken over gives (1 + m) (1 - m).
   const auto run = [](const char* spec, const std::optional<mpi::OptimizerSettings>& optimizer) {
     GradientAverager averager(MPI_COMM_WORLD, spec, small_model());
     if (optimizer) averager.set_optimizer(*optimizer);
@@ -208,13 +220,14 @@ TEST(LossyAverager, AppliesMomentumOnceAndWarnsWhereItCannot) {
     for (int step = 0; step < 2; ++step) {
       values.assign(averager.bytes() / sizeof(float), 1);
       averager.average(values);
+      read_settings(averager);
     }
     const float factor = std::round(100 * values[averager.offset(1) / sizeof(float)]) / 100;
     const bool is_sgd = optimizer && std::holds_alternative<SgdSettings>(*optimizer);
     return std::tuple(factor, is_sgd && averager.sgd(1).mean_is_velocity, warnings_of(averager));
   };
   using ::testing::FieldsAre;
-  EXPECT_THAT(run("dgc", SgdSettings{.momentum = 0.5}), FieldsAre(1.5F, true, ""));
+  EXPECT_THAT(run("dgc", SgdSettings{.momentum = 0.5}), FieldsAre(0.75F, true, ""));
   EXPECT_THAT(run("dgc(momentum=0.9)", SgdSettings{}), FieldsAre(1.9F, false, ""));
   EXPECT_THAT(run("dgc", SgdSettings{}), FieldsAre(1, false, ""));
   EXPECT_THAT(run("dgc", AdamSettings{}), FieldsAre(1, false, ""));
@@ -222,10 +235,9 @@ TEST(LossyAverager, AppliesMomentumOnceAndWarnsWhereItCannot) {
               FieldsAre(1, false, HasSubstr("correction is turned off")));
   EXPECT_THAT(run("dgc(momentum=0)", AdamSettings{}), FieldsAre(1, false, ""));
   EXPECT_THAT(run("dgc", {}), FieldsAre(1, false, ""));
-  EXPECT_THAT(run("dgc(momentum=0.9)", {}),
-              FieldsAre(1.9F, false, HasSubstr("it is applied twice")));
+  EXPECT_THAT(run("dgc(momentum=0.9)", {}), FieldsAre(1.9F, false, ""));
   EXPECT_THAT(run("dgc", SgdSettings{.momentum = 0.5, .has_stepped = true}),
-              FieldsAre(1.5F, true, HasSubstr("the optimizer has taken steps before")));
+              FieldsAre(0.75F, true, HasSubstr("the optimizer has taken steps before")));
   EXPECT_THAT(run("topk(keep=0.1)", SgdSettings{}), FieldsAre(1, false, ""));
   EXPECT_THAT(run("topk", mpi::OtherOptimizer{.name = "RMSprop", .momentum = 0.5}),
               FieldsAre(1, false, ""));

@@ -52,9 +52,20 @@ inline Values mean_of_ranks(Values values) {
   return values;
 }
 
+/// Reads the settings of the step, as a loop must.
+inline void read_settings(const mpi::GradientAverager& averager) {
+  for (std::size_t p = 0; p < 4; ++p) {
+    try {
+      averager.sgd(p);
+    } catch (const Error&) {  // NOLINT(bugprone-empty-catch): it has no SGD, or does not exist
+    }
+  }
+}
+
 inline Values flat_step(mpi::GradientAverager& averager, unsigned step) {
   Values values = draw_gradient(averager, step);
   averager.average(values);
+  read_settings(averager);
   return values;
 }
 
@@ -68,6 +79,7 @@ inline Values overlapped_step(mpi::GradientAverager& averager, std::size_t param
   averager.begin(values);
   for (const std::size_t parameter : order) averager.ready(parameter);
   averager.finish();
+  read_settings(averager);
   return values;
 }
 
