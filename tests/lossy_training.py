@@ -31,8 +31,8 @@ WAYS = [
         "qgz",
         "thc",
         "lhc(keep=0.1,defaults=plain)",
-        "powersgd(matrix_rank=2)",
-        "acpsgd(matrix_rank=2)",
+        "powersgd(matrix_rank=2,delay=warn)",
+        "acpsgd(matrix_rank=2,delay=warn)",
     ),
     "lgc(keep=0.05,dense_below=64,defaults=auto)",
 ]

@@ -71,7 +71,7 @@ FRONT_ENDS = {
     "fsdp2": partial(fsdp2, "lossless", gather="delta"),
     "fsdp2-qsgd": partial(fsdp2, "qsgd"),
     "fsdp2-topk": partial(fsdp2, TOPK),
-    "hsdp": partial(hsdp, "powersgd(matrix_rank=2)"),
+    "hsdp": partial(hsdp, "powersgd(matrix_rank=2,delay=warn)"),
     "zero": partial(wrapped, partial(zero, "lossless")),
     "zero-topk": partial(wrapped, partial(zero, TOPK)),
     "diloco": partial(wrapped, lambda model: DiLoCo(model, sgd(model), sync_every=2)),

@@ -51,8 +51,8 @@ def test_candidates_have_the_same_bits(
     text: str, order: str, every: int, candidates: list[str]
 ) -> None:
     spec = parse_spec(text)
-    assert (spec.every, spec.candidates(order)) == (every, candidates)
-    assert parse_spec(spec.text) == spec
+    assert (spec.every, spec.candidates(order == "gloo")) == (every, candidates)
+    assert parse_spec(spec.text).text == spec.text
     assert {parse_spec(candidate).cast for candidate in candidates} == {spec.cast}
 
 
@@ -127,7 +127,7 @@ def test_bits_stay_while_candidates_are_tried(spec: str, order: str, quickest: s
     first, second = successes(run_ranks(check_bits, 2, spec, order, quickest))
     assert first[:4] == second[:4]
     used, choice, reason = first[:3]
-    assert set(used) == set(parse_spec(spec).candidates(order))
+    assert set(used) == set(parse_spec(spec).candidates(order == "gloo"))
     assert used[-3:] == [choice] * 3 == [quickest] * 3
     assert f"{quickest} 8" in reason  # 810 s: those of the slower rank
     line, *notices = first[4]

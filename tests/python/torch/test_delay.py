@@ -67,7 +67,8 @@ def check_settings(rank, world):
 
     # The momentum that dgc takes over is shortened once, not again in the optimizer.
     assert_close(
-        fit(rank, "dgc", partial(sgd, weight_decay=0)), fit(rank, "dgc", partial(SGD, lr=0.1))
+        fit(rank, "dgc", partial(sgd, weight_decay=0)),
+        fit(rank, "dgc(momentum=0.9)", partial(SGD, lr=0.1)),
     )
     for undelayed in ("topk(keep=1)", f"topk(start={STEPS})"):
         assert_close(fit(rank, undelayed, AdamW), fit(rank, "none", AdamW))
@@ -115,7 +116,6 @@ def test_the_loop_sees_its_own_groups_and_resumes_exactly():
 
 def check_warnings(rank, world):
     for spec, optimizer, text in [
-        ("topk(keep=0.01,defaults=plain)", AdamW, "delay=compensate"),
         ("topk(keep=0.01,defaults=plain)", AdamW, "delay=compensate"),
         ("topk", NAdam, "lower its momentum"),
     ]:

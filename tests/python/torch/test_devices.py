@@ -41,7 +41,7 @@ from testbed.accelerator import simulation  # noqa: E402
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 TOPK = "topk(keep=0.1,dense_below=0,defaults=plain)"
-LOSSY = [TOPK, "dgc(keep=0.1,defaults=plain)", "qsgd", "powersgd(matrix_rank=2)"]
+LOSSY = [TOPK, "dgc(keep=0.1,defaults=plain)", "qsgd", "powersgd(matrix_rank=2,delay=warn)"]
 TWO_BY_TWO = [0, 0, 1, 1]
 
 

@@ -187,7 +187,7 @@ def check_refusals(rank: int, _world: int) -> str:
         attach(sharded, "sgc")
     module = make_module()
     model = DistributedDataParallel(module)
-    state, ddp_hook = hook("topk(keep=0.02)", model=module)
+    state, ddp_hook = hook("topk(keep=0.02,min_count=0)", model=module)
     model.register_comm_hook(state, ddp_hook)
     loss_of(model, rank, 0).backward()
     assert state.stats().lossy.density == pytest.approx(0.02, rel=0.02)

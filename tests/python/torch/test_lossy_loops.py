@@ -237,7 +237,7 @@ def check_other_optimizers(rank, world):
     with expect_warning("gradwire", "WARNING") as logs:
         fit(rank, "dgc(momentum=0.9)", sgd(), dtype=torch.float64)
         model = wrapped()
-        attach(model, "dgc")
+        attach(model, "dgc(momentum=0.9)")
         masters = AdamW(copy.deepcopy(model.module).parameters())
         train(model, rank, range(10), plain=True, optimizer=masters)
     assert rank or ("get no momentum" in logs.output[1] and "applied twice" in logs.output[2])

@@ -74,7 +74,9 @@ def test_the_encoder_is_independent_of_loss_scales_and_overflows():
 
 def test_the_spec_selects_early_stages_and_is_for_pipelines_only():
     specs = [_core.Optimus.parse("optimus(start=5)").replica_spec(k, 4) for k in range(4)]
-    assert specs == ["powersgd(matrix_rank=128,min_compression=2,start=5)"] * 3 + ["lossless"]
+    assert specs == ["powersgd(matrix_rank=128,min_compression=2,start=5,delay=warn)"] * 3 + [
+        "lossless"
+    ]
     with pytest.raises(ArgumentError, match="expected a schedule"):
         attach_pipeline(nn.Linear(1, 1))
     with pytest.raises(ArgumentError, match="attach_pipeline"):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gc
 import pathlib
+import random
 import re
 import weakref
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
 
@@ -14,11 +16,13 @@ import pytest
 torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
+from gradwire import _core  # noqa: E402
 from gradwire.torch import Group, Rule, attach, hook, stats  # noqa: E402
 from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._config.options import Arguments, check_arguments  # noqa: E402
 from gradwire.torch._config.roles import describe  # noqa: E402
 from gradwire.torch._config.rules import make_rules  # noqa: E402
+from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
 from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
@@ -130,7 +134,7 @@ def test_the_first_rule_whose_conditions_are_all_met_holds() -> None:
         ([Rule(min_elements=-1, spec="none")], "min_elements must be a whole number from 0"),
         ([Rule(3, spec="none")], "pattern must be a string"),
         ([Rule("*.bais", spec="none")], "rule 1 ('*.bais'): no parameter of the model meets it"),
-        ([Rule("*.bais", spec="none")], "'norm.bias'"),
+        ([Rule("*.bais", spec="none")], "(did you mean 'out.bias'?)"),
         ([Rule(max_elements=5, spec="none")], "roles that it has: embedding, norm, bias, head"),
         ([Rule("*", spec="none")] * 2, "rule 2 ('*') has the conditions of rule 1"),
     ],
@@ -139,6 +143,40 @@ def test_bad_rules_are_refused(rules: Any, words: str) -> None:
     with pytest.raises(gradwire.ArgumentError) as caught:
         make_rules(rules, partial(describe, Reader()))
     assert words in str(caught.value)
+
+
+def test_patterns_match_what_fnmatch_does() -> None:
+    draw = random.Random(0)
+    items = [
+        "*",
+        "?",
+        "a",
+        "b",
+        ".",
+        "\u00e9",
+        "[ab]",
+        "[!a]",
+        "[a-c]",
+        "[]a]",
+        "[a-]",
+        "[.\u00e9]",
+    ]
+    for _ in range(5000):
+        pattern = "".join(draw.choices(items, k=draw.randint(1, 5))) + draw.choice(["", "", "["])
+        name = "".join(draw.choices("abc.]-[\u00e9", k=draw.randint(1, 4)))
+        expected = fnmatchcase(name, pattern) or name == pattern
+        assert _core.matches_pattern(pattern, name) == expected, (pattern, name)
+
+
+def test_a_name_with_the_characters_of_a_pattern_gets_only_its_own_rule() -> None:
+    module = torch.nn.ModuleDict({name: torch.nn.Linear(2, 2) for name in ("w*", "wide")})
+    rules = make_rules([Rule("w[*].weight", spec="qsgd")], partial(describe, module))
+    state = _core.LossyState(
+        rules.lossy_text(parse_spec("topk"), dict(module.named_parameters())), 0, 1
+    )
+    for name in ("w*.weight", "wide.weight"):
+        state.add_tensor((name, (64, 64), False))
+    assert state.plan() == [("w*.weight", "qsgd"), ("wide.weight", "topk")]
 
 
 def test_rules_need_a_spec_that_codes_and_names() -> None:

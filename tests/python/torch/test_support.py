@@ -12,6 +12,7 @@ from gradwire.torch._config.support import FRONT_ENDS, check_support, is_support
 from ranks import run_ranks, successes
 from torch import nn
 
+from testbed.specs import spec_of
 from tools import support_table
 
 WIDTH = 72  # a matrix then has more elements than any method exempts
@@ -135,7 +136,7 @@ def run_cells(rank, world):
     for front_end in FRONT_ENDS:
         for spec in support_table.table_specs():
             try:
-                cells[front_end, spec] = TRAINERS[front_end](spec, meshes)
+                cells[front_end, spec] = TRAINERS[front_end](spec_of(spec), meshes)
             except ArgumentError as error:
                 cells[front_end, spec] = str(error)
     return cells
