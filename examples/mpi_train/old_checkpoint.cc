@@ -26,8 +26,10 @@ gradwire::LocalGroup read_group(const gradwire::ArchiveReader& archive) {
 
 /// Where the method has the momentum, the old velocity held the last mean, which must not be
 /// applied again. It now holds only the weight decay's velocity, and starts at its steady value.
-void convert_velocity(const Checkpoint& checkpoint, Progress& progress) {
-  const gradwire::LossyState state(checkpoint.spec, 0, 1);
+void convert_velocity(const Checkpoint& checkpoint, const SavedState& saved, Progress& progress) {
+  // The saved state has the defaults of its release, which decide who had the momentum.
+  gradwire::LossyState state(checkpoint.spec, 0, 1);
+  state.load(state.without_tensors(saved.bytes));
   const auto decay = static_cast<float>(checkpoint.weight_decay / (1 - kSgd.momentum));
   for (const Parameter& parameter : parameters()) {
     if (!state.has_momentum(parameter.name)) continue;
@@ -42,6 +44,7 @@ SavedState convert_old_checkpoint(const gradwire::ArchiveReader& archive,
                                   const Checkpoint& checkpoint, Progress& progress) {
   std::vector<std::uint8_t> bytes = archive.tensor(archive.find("method")).data;
   if (bytes.empty()) return {};  // The run was dense or lossless.
-  convert_velocity(checkpoint, progress);
-  return {.bytes = std::move(bytes), .group = read_group(archive)};
+  SavedState saved{.bytes = std::move(bytes), .group = read_group(archive)};
+  convert_velocity(checkpoint, saved, progress);
+  return saved;
 }

@@ -9,11 +9,29 @@ namespace gradwire {
 namespace {
 
 TEST(NamePatterns, MatchWholeNames) {
-  for (const char* pattern : {"*", "head.*", "*.weight", "h*t", "head.?.weight", "head.[0-3].*",
-                              "head.[!ab].*", "body.* | head.*", " head.2.weight\r"})
+  for (const char* pattern : {
+           "*",
+           "head.*",
+           "*.weight",
+           "h*t",
+           "head.?.weight",
+           "head.[0-3].*",
+           "head.[!ab].*",
+           "body.* | head.*",
+           " head.2.weight\r",
+       })
     EXPECT_TRUE(matches_pattern(pattern, "head.2.weight")) << pattern;
-  for (const char* pattern : {"", "head", "*.bias", "head.??.weight", "head.[3-9].*", "head.[!2].*",
-                              "body.*|tail.*", "head.[2.weight", "HEAD.*"})
+  for (const char* pattern : {
+           "",
+           "head",
+           "*.bias",
+           "head.??.weight",
+           "head.[3-9].*",
+           "head.[!2].*",
+           "body.*|tail.*",
+           "head.[2.weight",
+           "HEAD.*",
+       })
     EXPECT_FALSE(matches_pattern(pattern, "head.2.weight")) << pattern;
 }
 

@@ -54,8 +54,12 @@ TEST(SpecDefaults, RandomKHasEitherFeedbackOrUnbiasedValues) {
 }
 
 TEST(SpecDefaults, ThresholdRequiresItsBoundWhereverItIsNamed) {
-  for (const char* spec : {"threshold", "threshold(bound=auto)", "auto(method=threshold)",
-                           "qsgd\nthreshold(values=f16)\tw"})
+  for (const char* spec : {
+           "threshold",
+           "threshold(bound=auto)",
+           "auto(method=threshold)",
+           "qsgd\nthreshold(values=f16)\tw",
+       })
     testing::expect_error(ErrorKind::invalid_argument, "threshold needs the parameter bound",
                           [spec] { const LossyState state(spec, 0, 1); });
   EXPECT_THROW(parse_method("threshold", Use::files), Error);
@@ -64,19 +68,17 @@ TEST(SpecDefaults, ThresholdRequiresItsBoundWhereverItIsNamed) {
 }
 
 TEST(SpecDefaults, AnEarlierStateResumesWithTheSettingsThatItWasSavedUnder) {
-  struct Case {
-    const char *script, *saved, *meaning;
-  };
+  // Each has the spec of the script, its canonical form in 0.17.0, and what it meant then.
   for (const auto& [script, saved, meaning] : {
-           Case{"topk(keep=0.01)", "topk(keep=0.01)", "topk(min_count=0,delay=warn)"},
-           Case{"dgc", "dgc", "dgc(momentum=0.9)"},
-           Case{"dgc(keep=0.001,min_count=0)", "dgc(keep=0.001)", "dgc(defaults=plain)"},
-           Case{"threshold(bound=0.01)", "threshold", "threshold(bound=0.01)"},
-           Case{"randomk(keep=0.1)", "randomk(keep=0.1)", "randomk(keep=0.1,defaults=auto)"},
-           Case{"lgreco(method=topk)", "lgreco(method=topk)",
-                "lgreco(method=topk(defaults=plain))"},
-           Case{"topk\r\nlossless\tweight\r\n", "topk\nlossless\tweight\r", "topk"},
-           Case{"topk\nlossless\tw*", "topk\nlossless\tw*", "topk"},
+           std::tuple("topk(keep=0.01)", "topk(keep=0.01)", "topk(min_count=0,delay=warn)"),
+           std::tuple("dgc", "dgc", "dgc(momentum=0.9)"),
+           std::tuple("dgc(keep=0.001,min_count=0)", "dgc(keep=0.001)", "dgc(defaults=plain)"),
+           std::tuple("threshold(bound=0.01)", "threshold", "threshold(bound=0.01)"),
+           std::tuple("randomk(keep=0.1)", "randomk(keep=0.1)", "randomk(keep=0.1,defaults=auto)"),
+           std::tuple("lgreco(method=topk)", "lgreco(method=topk)",
+                      "lgreco(method=topk(defaults=plain))"),
+           std::tuple("topk\r\nlossless\tweight\r\n", "topk\nlossless\tweight\r", "topk"),
+           std::tuple("topk\nlossless\tw*", "topk\nlossless\tw*", "topk"),
        }) {
     SCOPED_TRACE(script);
     testing::World resumed(script, 2);

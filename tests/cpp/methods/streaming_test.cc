@@ -219,9 +219,11 @@ TEST(LossyStream, NormsAreThoseOfTheMeans) {
 }
 
 TEST(LossyStream, OnlyTheSelectedValuesComeBack) {
-  StreamedJob job({.spec = "topk(keep=0.01,defaults=plain)",
-                   .tensors = embedding_and_layer(),
-                   .streams = true});
+  StreamedJob job({
+      .spec = "topk(keep=0.01,defaults=plain)",
+      .tensors = embedding_and_layer(),
+      .streams = true,
+  });
   ASSERT_TRUE(job.step(0));
   const std::size_t selected = 2 * (768 + 33) + 41;
   EXPECT_LE(job.bytes_taken(), 12 * selected);

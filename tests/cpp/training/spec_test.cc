@@ -23,16 +23,21 @@ auto plan_of_rules(std::string_view text, const std::vector<std::string>& names)
 }
 
 TEST(TrainingSpec, IgnoresLineEndsBlankLinesAByteOrderMarkAndSpaces) {
-  for (const std::string text : {"hhuff", "none", "bf16+lossless(level=3)", "auto", "dgc(keep=0.5)",
-                                 "topk\nlossless\ta\tb\nqsgd\tc"}) {
+  for (const std::string text : {
+           "hhuff",
+           "none",
+           "bf16+lossless(level=3)",
+           "auto",
+           "dgc(keep=0.5)",
+           "topk\nlossless\ta\tb\nqsgd\tc",
+       }) {
     const TrainingSpec clean = TrainingSpec::parse(text);
     for (const std::string_view end : {"\n", "\r\n", "\r", " \n\n \t\n ", "\xC2\xA0\n"}) {
       std::string saved = "\xEF\xBB\xBF";
       for (const char c : "\n" + text + "\n") {
         const bool is_separator = std::string_view("\t(=+").find(c) != std::string_view::npos;
-        saved += c == '\n'      ? std::string(end)
-                 : is_separator ? std::string{' ', c, ' '}
-                                : std::string{c};
+        const std::string padded = is_separator ? std::string{' ', c, ' '} : std::string{c};
+        saved += c == '\n' ? std::string(end) : padded;
       }
       const TrainingSpec read = TrainingSpec::parse(saved);
       EXPECT_EQ(read.text, clean.text) << saved;
