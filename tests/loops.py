@@ -42,15 +42,12 @@ ROWS = (70, 64, 256)  # of the layers; the first is sharded unevenly
 #: error feedback (2**14 elements), coding on threads (2**15), the ranges of a quantizer (2**16),
 #: sampled selection (2**17) and the batches of an exchange (2**18).
 MANY_ROWS = (70, 64, 4200)
+CHEAP_COPIES = "_loop.passes", "_CHEAP_COPIES"
 #: The package's thresholds by module, each with values that put the models on its other side.
 THRESHOLDS = {
-    ("_lossy.backup", "_SMALL"): [0, 0],
-    ("_lossy.backup", "_SHORT"): [0],
-    ("_lossy.backup", "_HOLD"): [1],
+    CHEAP_COPIES: [(0, 2**16), (0, 2**16), (0, 0)],
     ("_lossy.local_group", "_LEAST_SLICED"): [1],
     ("_lossy.mapped", "_LEAST_MAPPED_BYTES"): [1],
-    ("_loop.outcome", "_SAMPLE"): [16],
-    ("_loop.sums", "_SAMPLE"): [2**9],
     ("_loop.samples", "_WEIGHTS"): [2**8],
     ("_loop.samples", "_LEAST_WEIGHTS"): [16],
     ("_frontends.fsdp.lossy", "_LEAST_APART"): [1],
@@ -108,7 +105,7 @@ class Loop:
         self.story.append({name: value for (_, name), value in self.thresholds.items()})
         self.has_trained = False
         self.has_copy = False  #: A discard has made gradwire keep a copy of its state.
-        self.allowance = torch.zeros(2 * len(ROWS))  #: by parameter, for passes without a copy
+        self.at_losses = []  #: Each has a parameter's number and its weights when it had no copy.
 
     def maybe(self, probability, event=None):
         happens = self.draw.random() < probability
@@ -302,17 +299,18 @@ class Loop:
             self.allow_for(range(len(self.parameters)))
         elif self.weight != 1:  # The first layer has no spike, so for it the pass is ordinary.
             self.allow_for([0, 1])
-        self.has_copy = self.has_trained and ("_lossy.backup", "_HOLD") not in self.thresholds
+        self.has_copy = self.has_trained
 
     def allow_for(self, indices):
-        """The gradient may take the place of its mean, and each of the two runs has one of them."""
-        is_large = ("_lossy.backup", "_SMALL") in self.thresholds
+        """These may lose their residuals, which the two runs' weights now differ by."""
+        is_large = CHEAP_COPIES in self.thresholds
         if not is_large or not self.has_trained or self.has_copy or self.scales:
             return
         for k in indices if self.spec in WITH_RESIDUALS else ():
-            if (gradient := self.parameters[k].grad) is not None:
-                whole = getattr(gradient, "full_tensor", gradient.detach)()
-                self.allowance[k] += RATE * float(whole.norm())
+            weight = self.parameters[k]
+            self.at_losses.append(
+                (k, getattr(weight, "full_tensor", weight.detach)().detach().clone())
+            )
 
     def update(self, compute, scale, edit=lambda: None):
         if self.stepper == "closure":
@@ -438,7 +436,9 @@ def faults_on(cluster, seeds):
             raise RuntimeError(f"seed {seed}: {cause}: {lossy.story}") from error
         size = max(float(expected.norm()) for expected, _ in pairs)
         errors = torch.tensor([float((found - expected).norm()) for expected, found in pairs])
-        error = float((errors - plain.allowance - lossy.allowance).max())
+        for (k, expected), (_, found) in zip(plain.at_losses, lossy.at_losses, strict=True):
+            errors[k] -= float((found - expected).norm())
+        error = float(errors.max())
         if not error <= TOLERANCE * size:
             lossy.faults.append(f"the weights differ by {error / size:.1%}")
         totals = torch.tensor([lossy.sent, lossy.dense], device=cluster.device)

@@ -13,14 +13,22 @@ named. No loop may stop training, and no warning may lack its cause.
 import math
 import sys
 import warnings
-from unittest import mock
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from gradwire.torch._loop.stalls import Stalls
 from gradwire.torch._session import state_dict
-from loops import LAYOUTS, SPAN, TOLERANCE, WORLD, Cluster, Loop, logged_warnings, main
+from loops import (
+    CHEAP_COPIES,
+    LAYOUTS,
+    SPAN,
+    TOLERANCE,
+    WORLD,
+    Cluster,
+    Loop,
+    logged_warnings,
+    main,
+)
 from torch import nn
 
 STEPS = 24
@@ -45,8 +53,6 @@ class ReactingLoop(Loop):
         self.slopes = [torch.randn(8, rows, generator=shared) for rows in self.rows]
         self.limit = None
         self.owed = 0.0  #: It is flat, like all gradients here.
-        self.uncertain = 0.0  #: This bounds what discards without a copy have left in the residual.
-        self.trials = {}  #: Those of the current step, by parameter.
         self.expected = set()  #: The warnings that must come, each by a few of its words.
         self.applied = 0
         self.skips = 0  #: in a row
@@ -66,13 +72,7 @@ class ReactingLoop(Loop):
         """These loops train all layers."""
 
     def train(self):
-        trial = Stalls.trial
-
-        def note_trial(stalls, name):
-            self.trials[name] = trial(stalls, name)
-            return self.trials[name]
-
-        with logged_warnings() as said, mock.patch.object(Stalls, "trial", note_trial):
+        with logged_warnings() as said:
             self.start()
             resumes_at = self.draw.randrange(4, STEPS + 8)
             for step in range(STEPS):
@@ -99,7 +99,6 @@ class ReactingLoop(Loop):
         else:
             self.check_checkpoint()  # This reports a halving in the last step.
             self.owed = 0.0
-            self.uncertain = 0.0
             self.has_copy = False
             self.expected.add("residuals are lost")
         saved = self.optimizers[0].state_dict()
@@ -125,7 +124,7 @@ class ReactingLoop(Loop):
         if not math.isfinite(norm):
             return
         if may_skip and norm > self.limit:
-            self.skip(0.0 if is_spike else float((dense - delivered).norm()))
+            self.skip(is_spike)
             return
         if self.reaction == "clips the norm":
             nn.utils.clip_grad_norm_(self.parameters, self.limit)
@@ -143,14 +142,13 @@ class ReactingLoop(Loop):
         self.applied += 1
         self.skips = 0
 
-    def skip(self, unsent):
+    def skip(self, is_spike):
         if self.reaction == "steps with zeros":
             self.clear(to_none=False)
             self.optimizers[0].step()
-        is_large = ("_lossy.backup", "_SMALL") in self.thresholds
-        if is_large and not (self.has_copy or self.scales):
-            self.uncertain += unsent
-        self.has_copy = ("_lossy.backup", "_HOLD") not in self.thresholds
+        if CHEAP_COPIES in self.thresholds and not (self.has_copy or self.scales or is_spike):
+            self.owed = 0.0  # Without a copy, the residuals are cleared.
+        self.has_copy = True
         self.skips += 1
         if self.skips > MOST_SKIPS:
             self.faults.append("it has stopped training")
@@ -178,7 +176,9 @@ class ReactingLoop(Loop):
 
     def follow_halving(self):
         """Under HSDP the replicas of each shard decide for themselves, so this goes by element."""
-        shares = {n: t.share for n, t in self.trials.items() if t is not None and t.drops_rest}
+        (lossy,) = self.state._lossy_states()
+        trials = lossy.passes.loop.history().trials.items()
+        shares = {name: share for name, series in trials if (share := _share_kept(*series))}
         if shares:
             self.expected.add("is now halved")
         if shares and not self.skips:
@@ -193,9 +193,19 @@ class ReactingLoop(Loop):
         for _ in range(1 + (SPAN if self.spec.startswith("powersgd") else 1)):
             self.apply(*self.gradients(0.0))
         size = float(_flat(slope.T @ self.inputs for slope in self.slopes).norm())
-        error = float(self.owed.norm()) - self.uncertain
+        error = float(self.owed.norm())
         if not error <= TOLERANCE * size:
             self.faults.append(f"the residual is off by {error / size:.1%} of a gradient")
+
+
+def _share_kept(_applied, habit, ended_at, has_limit, discards, large):
+    """Return what a trial that drops the rest keeps of a residual, if one is under way."""
+    patience = due = 2 if ended_at else 6
+    share = 0.5
+    while habit + due < discards:
+        due, share = due * 3 // 2, share / 2
+    is_trial = large >= patience and habit + due == discards
+    return share if is_trial and (has_limit or ended_at not in (0, discards)) else None
 
 
 def _flat(tensors):

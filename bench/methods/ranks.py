@@ -5,8 +5,6 @@ from __future__ import annotations
 import numpy as np
 import torch
 from gradwire import _core
-from gradwire.torch._loop.outcome import OutcomeCheck
-from gradwire.torch._loop.spikes import Spikes
 
 from testbed.loopback import run_together
 
@@ -54,6 +52,7 @@ class Gradwire(Dense):
         first = self.states[0]
         self.has_momentum = first.has_momentum(next(iter(shapes)))
         self.resync_interval = first.resync_interval
+        self.outcome: CheckedOutcome | None = None
         self.decode_s = 0.0  #: per rank, in the last step
 
     def reduce(self, gradients: torch.Tensor, momentum: float) -> float:
@@ -76,27 +75,42 @@ class Gradwire(Dense):
         return float(sum(p["payload"] + p["header"] + p["padding"] for p in phases) / self.ranks)
 
     def end_step(self, state: _core.LossyState) -> None:
-        state.end_step(True)
+        if self.outcome is not None and state is self.states[0]:
+            self.outcome.end_pass(self._buckets[0].mean_norms())
+        else:
+            state.end_step(True)
 
 
 class CheckedOutcome:
-    """The outcome check that the DDP hook would run on rank 0."""
+    """The outcome check that the DDP hook would run on rank 0. It changes no rank's state."""
 
     def __init__(self, reducer: Gradwire, optimizer: torch.optim.Optimizer) -> None:
-        self.warnings: list[str] = []
-        self._names = list(reducer.shapes)
-        self._spikes = Spikes(reducer.states[0])
-        self._check = OutcomeCheck(reducer.states[0], self.warnings.append)
-        momentum = optimizer.defaults.get("momentum", 0.0) if reducer.has_momentum else 0.0
-        self._check.note_optimizer(optimizer.param_groups[0], momentum)
+        state, shapes = reducer.states[0], list(reducer.shapes.items())
+        has_state = _core.describe_spec(state.spec).state != "none"
+        self._loop = _core.Loop(state, shapes, has_state, sum(reducer.sizes), (0, 0))
+        self._tensors = list(range(len(shapes)))
+        self._loop.watch()
+        self._loop.set_replicated(self._tensors)
+        normalizes = not isinstance(optimizer, torch.optim.SGD)
+        self._optimizer = _core.Optimizer(
+            _core.OptimizerKind.unfamiliar, "", 0, False, False, normalizes
+        )
+        self._norms: list[tuple[int, float]] = []
+
+    @property
+    def warnings(self) -> list[str]:
+        return [] if (outcome := self._loop.outcome) is None else outcome.warnings
 
     def begin_step(self) -> None:
-        self._spikes.begin_pass(())
-        for name in self._names:
-            self._spikes.watch(name, may_copy=False)
+        self._loop.begin_pass({}, False, 0, list)
+        self._loop.begin_bucket(self._tensors, [])
+
+    def end_pass(self, norms: list[float]) -> None:
+        self._norms = list(enumerate(norms))
+        self._loop.end_bucket(self._tensors, self._norms, "f32")
+        self._loop.end_pass(False, False, [], [], None, None)
 
     def end_step(self, clipping_factor: float) -> None:
-        self._spikes.measure(self._names)
-        self._spikes.end_pass()
-        self._check.note_ratio(clipping_factor)
-        self._check.end_step(is_skipped=False, sizes=self._spikes.usual_sizes)
+        self._loop.hand_over(self._tensors, self._optimizer)
+        self._loop.note_applied([(t, clipping_factor * norm) for t, norm in self._norms])
+        self._loop.settle(None, False, False)

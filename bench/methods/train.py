@@ -100,7 +100,7 @@ class Replica:
         self.optimizer = task.optimizer([p for name, p in named.items() if name not in hidden])
         options = {"weight_decay": 0.01, "adjust_lr_fn": "match_rms_adamw"}
         self._muon = torch.optim.Muon(hidden.values(), **options) if hidden else None
-        self._named, self._max_norm = named, task.max_norm
+        self._named, self.max_norm = named, task.max_norm
         self.clipping_factor = 1.0  #: of the last step
 
     def step(self, gradient: torch.Tensor, rate: float, delays: dict[str, float]) -> None:
@@ -109,9 +109,9 @@ class Replica:
             parameters, gradient.split([p.numel() for p in parameters]), strict=True
         ):
             p.grad = part.view_as(p)
-        if self._max_norm:
-            norm = float(torch.nn.utils.clip_grad_norm_(parameters, self._max_norm))
-            self.clipping_factor = self._max_norm / max(self._max_norm, norm)
+        if self.max_norm:
+            norm = float(torch.nn.utils.clip_grad_norm_(parameters, self.max_norm))
+            self.clipping_factor = self.max_norm / max(self.max_norm, norm)
         self.optimizer.param_groups[0]["lr"] = rate
         split_groups(self.optimizer, {self._named[name]: steps for name, steps in delays.items()})
         # Without PyTorch's hooks, through which a real DDP hook in this process would interfere.
@@ -146,12 +146,14 @@ class Training:
         self._momentum = first.optimizer.defaults.get("momentum", 0.0)
         if self.reducer.has_momentum:
             first.optimizer.param_groups[0]["momentum"] = 0
+            # These ranks keep the velocity, which the hook gives the size of a gradient.
+            first.max_norm = first.max_norm and first.max_norm / (1 - self._momentum)
         self._batches = task.batches(job.seed, job.ranks)
         self.gradients = torch.empty(job.ranks, len(first.weights))
         self.sent: list[float] = []
         self.outcome: CheckedOutcome | None = None
         if isinstance(self.reducer, Gradwire):
-            self.outcome = CheckedOutcome(self.reducer, first.optimizer)
+            self.outcome = self.reducer.outcome = CheckedOutcome(self.reducer, first.optimizer)
 
     def step(self) -> bool:
         """Return False if the run has diverged."""

@@ -94,7 +94,7 @@ def test_the_study_records_the_outcome_checks_warnings_and_fails_on_them(tmp_pat
     path = tmp_path / "methods.json"
     study.run_missing([train.Job("regression", "dgc(warmup=0)", 0, 50)], Results(path))
     study.require_no_warnings(Results(path))
-    task.max_norm = 1.0
+    task.max_norm = 0.1
     study.run_missing([train.Job("regression", "dgc(warmup=0)", 1, 50)], Results(path))
     with pytest.raises(SystemExit, match="seed 1: in the last 50 steps, the loop removed"):
         study.require_no_warnings(Results(path))

@@ -1,4 +1,4 @@
-"""A model too large for a copy of its state loses no gradient to a discard or a clipped spike."""
+"""A model too large for a copy of its state keeps discarded batches and clipped spikes out."""
 
 import copy
 import ctypes
@@ -10,7 +10,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from gradwire.torch import ShardedOptimizer, attach
-from gradwire.torch._lossy import backup, local_group
+from gradwire.torch._loop import passes
+from gradwire.torch._lossy import local_group
 from gradwire.torch._session import saved_loop
 from ranks import run_ranks, successes
 from torch import nn
@@ -85,7 +86,7 @@ def weights_in(total, slopes):
 
 
 def check_discards(rank, world, is_small):
-    backup._SMALL = WIDTH**2 if is_small else WIDTH**2 - 1
+    passes._CHEAP_COPIES = WIDTH**2 if is_small else WIDTH**2 - 1, 0
     slopes = directions(16)
     for wrap, spec in itertools.product((DistributedDataParallel, sharded), (TOPK, DGC)):
         for size in (1.0, 4.0, 1e6):
@@ -98,20 +99,27 @@ def check_discards(rank, world, is_small):
             if is_small or size > 1:
                 torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
                 continue
-            # The pass has taken the place of its mean, which held under a fifth of any gradient.
-            expected[12] = 1
-            torch.testing.assert_close(found, expected, rtol=0, atol=0.2)
-            assert abs(found[14]) < 0.02, "The second discard has found a copy."
+            # The first discard has cleared the residual, and the second has found a copy. The
+            # earlier steps stay as far as they were sent, which is not orthogonal to the others.
+            twin = Job(wrap, spec)
+            for step, slope in enumerate(slopes[:12]):
+                twin.step(slope, skips=step == 0)
+            (weight,) = twin.model.parameters()
+            sent = -getattr(weight, "full_tensor", weight.detach)().detach()
+            expected[:12] = 0
+            torch.testing.assert_close(
+                found - weights_in(sent, slopes), expected, rtol=0, atol=1e-4
+            )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_small", [True, False])
-def test_a_discard_costs_at_most_one_ordinary_pass_and_no_earlier_gradient(is_small):
+def test_no_discarded_batch_reaches_the_weights_and_residuals_are_lost_at_most_once(is_small):
     successes(run_ranks(check_discards, 2, is_small))
 
 
 def check_spike_on_one_rank(rank, world):
-    backup._SMALL = 0
+    passes._CHEAP_COPIES = 0, 0
     local_group._LEAST_SLICED = 1
     slopes = directions(8)
     job = Job(DistributedDataParallel, TOPK, nodes=[0, 0, 1, 1], local_group="auto")
@@ -143,7 +151,7 @@ def after_spike(wrap, spec, size, max_norm, resumes=False):
 
 
 def check_clipping(rank, world):
-    backup._SMALL = 0
+    passes._CHEAP_COPIES = 0, 0
     wraps = (DistributedDataParallel, sharded, ShardedOptimizer)
     for wrap, spec, size in itertools.product(wraps, (TOPK, DGC), (20.0, 1e4)):
         earlier, spike = after_spike(wrap, spec, size, 1.5)
@@ -168,7 +176,7 @@ def test_a_clipped_spike_stays_clipped_and_the_gradients_before_it_stay_whole():
 
 
 def check_muted_head(rank, world):
-    backup._SMALL = 0
+    passes._CHEAP_COPIES = 0, 0
     slopes = directions(2)
     for wrap, size in itertools.product((DistributedDataParallel, sharded), (0.0, 1e-22, 1e-30)):
         job = Job(wrap, TOPK, count=2)
@@ -187,7 +195,6 @@ def test_a_gradient_that_is_zero_or_tiny_is_no_discard():
 
 def check_memory(rank, world):
     width = 2100  # This is above the real threshold.
-    backup._HOLD = 3
     # Otherwise glibc keeps a freed copy at the top of a thread's heap, where it cannot be trimmed.
     assert LIBC.mallopt(M_MMAP_THRESHOLD, 2**20)
     slope = torch.randn(width, width)
@@ -212,10 +219,10 @@ def check_memory(rank, world):
     after(False, size=100.0)
     assert after(False) < usual + 1, "after a spike"
     assert after(True, False, False) > usual + 3, "after a discard"
-    assert after(*[False] * 4) < usual + 1, "once the loop has stopped discarding"
+    assert after(*[False] * 4) < usual + 5, "which keeps one copy"
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(LIBC, "malloc_trim"), reason="needs glibc")
-def test_a_copy_of_the_state_exists_only_while_the_loop_keeps_discarding():
+def test_a_copy_of_the_state_exists_only_once_the_loop_has_discarded():
     successes(run_ranks(check_memory, 1))

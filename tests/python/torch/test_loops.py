@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from gradwire.torch import Rule, attach
-from gradwire.torch._lossy import backup
+from gradwire.torch._loop import passes
 from gradwire.torch._session import state_dict
 from loops import faults_of
 from ranks import run_ranks, successes
@@ -79,7 +79,10 @@ def logged():
 
 
 def check_repeated_discards(rank, world):
-    backup._SMALL = 0  # As in a large model, only discards make it keep a copy of the state.
+    passes._CHEAP_COPIES = (
+        0,
+        0,
+    )  # As in a large model, only discards make it keep a copy of the state.
     model, optimizer, state = start(DistributedDataParallel, TOPK, (64, 64))
     with logged() as logs:
         for step in range(12):

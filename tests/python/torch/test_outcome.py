@@ -8,12 +8,9 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from gradwire import _core
 from gradwire.torch import ShardedOptimizer, attach
+from gradwire.torch._loop import passes
 from gradwire.torch._loop.gradients import GradientWatch
-from gradwire.torch._loop.outcome import WINDOW, OutcomeCheck
-from gradwire.torch._loop.stalls import Stalls
-from gradwire.torch._lossy import backup
 from loops import logged_warnings
 from ranks import run_ranks, successes
 from torch import nn
@@ -25,9 +22,9 @@ from torch.utils.checkpoint import checkpoint
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 WIDTH = 128
+WINDOW = 50
 DGC = "dgc(warmup=0)"
 SGD = {"kind": torch.optim.SGD, "momentum": 0.9}
-ADVICE = "Use 10 times the limit of dense training, and no more"
 OTHERS = ("DDP by node", "FSDP2", "HSDP", "ShardedOptimizer")
 FRONT_ENDS = ["DDP", *(pytest.param(name, marks=pytest.mark.slow) for name in OTHERS)]
 
@@ -97,7 +94,7 @@ def assert_said(said, words, times=1):
 
 def check_skipping(rank, world, front_end):
     for spec, small in ((DGC, 2**22), ("powersgd", 0)):
-        backup._SMALL = small
+        passes._CHEAP_COPIES = small, 2**16
         with logged_warnings() as said:
             job = Job(front_end, spec)
             skipped = job.train(WINDOW + 1, limit=1.0)
@@ -127,9 +124,9 @@ def test_a_higher_limit_or_qsgd_ends_the_skipping():
 
 
 def check_stall_is_noticed(rank, world, front_end):
-    with logged_warnings() as said, mock.patch.object(Stalls, "note_discarded"):
+    with logged_warnings() as said:
         job = Job(front_end, "powersgd")
-        job.train(2 * WINDOW + 1, limit=1.0)
+        job.train(2 * WINDOW + 1, limit=1e-6)
     assert job.outcome().skipped == 1
     assert_said(said, "If the loop skips them for their size")
 
@@ -206,10 +203,10 @@ def check_clipping(rank, world, front_end, by_value):
     job = Job(front_end, DGC, **SGD)
 
     def clip_values():
-        nn.utils.clip_grad_value_(job.layer.parameters(), 0.02, foreach=False)
+        nn.utils.clip_grad_value_(job.layer.parameters(), 0.002, foreach=False)
 
     with logged_warnings() as said:
-        job.train(2 * WINDOW + 1, clip_values if by_value else lambda: job.clip(1.0))
+        job.train(2 * WINDOW + 1, clip_values if by_value else lambda: job.clip(0.1))
     assert_said(said, "probably by clipping")
     assert job.outcome().removed > 0.75
     assert len(job.outcome().warnings) == 1
@@ -270,80 +267,17 @@ def classify(spec, limit=math.inf, skips=False):
     return sum(losses[-20:]) / 20, max(norms), early
 
 
-def check_advice_for_a_norm_limit(rank, world):
+def check_limit_of_dense_training(rank, world):
     limit = 2 * classify(None)[1]
     free, _, _ = classify(DGC)
     for skips in (False, True):
         loss, _, said = classify(DGC, limit, skips)
-        assert_said(said, ADVICE)
-        assert_said(said, "Raise the limit", times=0)
-        assert loss > 1.5 * free
-    loss, _, said = classify(DGC, 10 * limit)
-    assert (loss, said) == (free, []), "No delivered gradient reaches the new limit."
+        assert (loss, said) == (free, []), "No delivered gradient reaches the limit."
 
 
 @pytest.mark.slow
-def test_dgc_under_a_norm_limit_soon_names_a_limit_that_restores_the_loss():
-    successes(run_ranks(check_advice_for_a_norm_limit, 2))
-
-
-@pytest.mark.parametrize(
-    ("spec", "options", "momentum", "ratios", "warns"),
-    [
-        (DGC, {}, 0.9, [1, 0.89], True),
-        ("dgc", {}, 0.9, [1, 1, 1, 1, 0.5] * 10, True),
-        (DGC, {}, 0.9, [1] + [0.91] * 50, False),
-        (DGC, {}, 0.9, [0.98] + [0.5] * 50, False),
-        (DGC, {}, 0.0, [1] + [0.5] * 50, False),  # Recipes for plain SGD rely on their clipping.
-        (DGC, {"eps": 1e-8}, 0.9, [1] + [0.5] * 50, False),
-        ("topk", {}, 0.9, [1] + [0.5] * 50, False),
-    ],
-)
-def test_dgc_names_the_limit_once_to_a_loop_that_clips(spec, options, momentum, ratios, warns):
-    check = OutcomeCheck(_core.LossyState(spec, 0, 1), (said := []).append)
-    check.note_optimizer(options, momentum)
-    for ratio in ratios:
-        check.note_ratio(ratio)
-    assert len(said) == warns
-
-
-def test_a_loop_that_clips_and_skips_is_told_the_limit_once():
-    check = OutcomeCheck(_core.LossyState(DGC, 0, 1), (said := []).append)
-    check.note_optimizer({}, 0.9)
-    for ratio in [1] + [0.1] * WINDOW:
-        check.note_halving()
-        check.note_ratio(ratio)
-        check.end_step(is_skipped=False, sizes=dict)
-    assert [ADVICE in text for text in said] == [True, False]
-    assert "removed 90%" in said[1]
-    assert "Raise" not in said[1]
-
-
-def test_a_sum_of_means_that_partly_cancel_is_not_taken_for_clipping():
-    check = OutcomeCheck(_core.LossyState(DGC, 0, 1), (said := []).append)
-    check.note_optimizer({}, 0.9)
-    for ratio in [1, 0.7, 0.8] * 10:
-        check.note_ratio(ratio, [1.0], is_exact=False)
-    assert said == []
-
-
-def check_clipping_of_every_step(rank, world, front_end):
-    job = Job(front_end, DGC, **SGD)
-    with logged_warnings() as said:
-        job.train(8, lambda: job.clip(1e-3))
-    if front_end != "HSDP":  # No rank knows the whole norm there.
-        assert_said(said, ADVICE)
-    if front_end != "ShardedOptimizer":  # Its loop cannot edit the means.
-        job = Job(front_end, DGC, **SGD)
-        with logged_warnings() as said:
-            for tokens in (60, 90, 75, 40, 64, 99, 51, 80):
-                job.train(1, lambda n=tokens: [p.grad.div_(n) for p in job.layer.parameters()])
-        assert said == []
-
-
-@pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_clipping_in_every_step_gets_the_advice_and_a_token_count_does_not(front_end):
-    run(check_clipping_of_every_step, front_end)
+def test_dgc_keeps_the_norm_limit_of_dense_training():
+    successes(run_ranks(check_limit_of_dense_training, 2))
 
 
 def check_harmless_edits(rank, world, front_end):
@@ -375,27 +309,6 @@ def check_diverging_residual(rank, world, front_end):
 @pytest.mark.slow
 def test_a_residual_that_grows_without_bound_is_reported():
     run(check_diverging_residual, "DDP")
-
-
-@pytest.mark.parametrize(
-    ("residuals", "gradients", "warns"),
-    [
-        ([500, 990], [1, 1], False),
-        ([500, 1010, 2000], [1, 1, 1], True),
-        ([5000, 4000, 4500], [1, 1, 1], False),
-        ([5, 6], [1, 1e-6], False),
-    ],
-)
-def test_a_residual_must_be_both_large_and_growing(residuals, gradients, warns):
-    state = _core.LossyState("topk", 0, 1)
-    state.add_tensor(("w", (300, 300), False))
-    check = OutcomeCheck(state, (said := []).append)
-    for residual, gradient in zip(residuals, gradients, strict=True):
-        state.writable_array("w", _core.LossyArray.residual)[:] = residual / 300
-        for _ in range(WINDOW):
-            check.end_step(is_skipped=False, sizes={"w": gradient}.copy)
-    assert check.outcome.residual == pytest.approx(residuals[-1])
-    assert len(said) == warns
 
 
 def check_resuming(rank, world, front_end):

@@ -1,6 +1,5 @@
-"""``Passes`` follows its two tables. One thread drives it here, without DDP or a process group."""
+"""The core follows its two tables. One thread drives it here, without DDP or a process group."""
 
-import json
 from types import SimpleNamespace
 
 import pytest
@@ -9,16 +8,21 @@ from gradwire import _core
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, check_arguments
-from gradwire.torch._loop.outcome import WINDOW
-from gradwire.torch._loop.passes import Passes, Use
-from gradwire.torch._loop.sums import Inclusion, Sums
-from gradwire.torch._lossy import backup
+from gradwire.torch._loop import passes as passes_module
+from gradwire.torch._loop.passes import Passes
+from gradwire.torch._loop.samples import GradientSamples
 from gradwire.torch._lossy.means import LossyMeans
+from gradwire.torch._session.saved_loop import _history_of
 from lossy_training import run_in_lockstep
 
 TOPK = "topk(keep=0.01,values=f32,defaults=plain)"
 SHAPE = (32, 32)
 NAMES = ("a", "b")
+NUMBERS = [0, 1]
+WINDOW = 50
+APPLIED = 4
+#: These are positions in the vote.
+VOTES = {"has_incoming_spike": 1, "checksum": 4}
 SLOPE = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
 
 
@@ -38,50 +42,54 @@ class Driver:
         self.warnings.clear()
         self.state = self.means.state
         self.bucket = _core.LossyBucket(self.state, 0, "f32", [(n, SHAPE, False) for n in NAMES])
-        self.passes = Passes(self.means, replicated, held)
+        self.passes = Passes(self.means, NAMES)
+        self.core = self.passes.loop
+        self.core.watch()
+        self.core.set_replicated(self.passes.numbers_of(replicated))
+        sgd = _core.Optimizer(_core.OptimizerKind.sgd, "SGD", 0, False, False, False)
+        self.core.bind(self.passes.numbers_of(held), sgd)
         self.train(steps)
 
-    def begin(self, maximum=list):
+    def begin(self, maximum=list, overflows=False):
         """Begin a pass, which settles the one before it. Return the parameters that accumulate."""
         self.passes.look_before_pass(self.parameters)
-        accumulating = self.passes.begin_pass(self.parameters, maximum, holds_shards=False)
-        self.passes.end_last_step(NAMES, accumulating, list)
-        return accumulating
+        self.passes.begin_pass()
+        accumulating = self.core.settle(maximum, holds_shards=False, is_scaled=True)
+        self.core.begin_pass(accumulating, overflows, 0, list)
+        self.passes.log_warnings()
+        return {NAMES[t]: has_overflowed for t, has_overflowed in accumulating.items()}
 
-    def backward(self, size=1.0, *, slope=SLOPE, overflows=False, **others_findings):
-        passes = self.passes
-        accumulating = self.begin()
-        passes.watch(NAMES)
-        for name in NAMES:
-            passes.begin_tensor(name, name in accumulating, may_overflow=overflows)
-        means = size * torch.stack([slope, slope])
+    def exchange(self, means):
+        self.core.begin_bucket(NUMBERS, [])
         data = means.view(-1).view(torch.uint8).numpy()
         run_in_lockstep([self.bucket.start(data, self.state.step)])
-        norms = dict(zip(NAMES, self.bucket.mean_norms(), strict=True))
-        passes.note_means(NAMES, norms)
-        passes.agree(passes.findings()._replace(**others_findings))
-        self.means.end_step(applied=not overflows)
-        passes.end_pass(
-            NAMES,
-            accumulating,
-            overflows=overflows,
-            unused=(),
-            norms=norms,
-            nonzero=NAMES,
-            partial=(),
-        )
+        self.core.end_bucket(NUMBERS, list(enumerate(self.bucket.mean_norms())), "f32")
+
+    def fail(self, size=1.0):
+        self.begin()
+        self.exchange(size * torch.stack([SLOPE, SLOPE]))
+        self.core.end_pass(True, False, [], [], None, None)
+        self.clear()
+
+    def backward(self, size=1.0, *, slope=SLOPE, overflows=False, **others_findings):
+        self.begin(overflows=overflows)
+        self.exchange(means := size * torch.stack([slope, slope]))
+        vote = self.core.vote(compares_runs=True)
+        for field, value in others_findings.items():
+            vote[VOTES[field]] = value
+        assert not self.core.take_vote(vote)
+        self.passes.inexact = self.core.end_pass(False, overflows, [], [], None, None)
         if overflows:
             means.fill_(torch.nan)
         for parameter, mean in zip(self.parameters.values(), means, strict=True):
             parameter.grad = mean if parameter.grad is None else parameter.grad + mean
-        passes.look_after_pass(self.parameters)
-        passes.look_at_weights(self.parameters)
-        passes.look_at_means(self.parameters, None)
+        self.passes.look_after_pass(self.parameters, None)
+        self.passes.look_at_weights(self.parameters)
 
     def step(self):
-        self.passes.look_before_step(self.parameters, None)
+        self.passes.look_before_step(dict(enumerate(self.parameters.values())), None)
         self.move_weights()
-        self.passes.look_after_step()
+        self.core.end_step()
 
     def move_weights(self):
         for parameter in self.parameters.values():
@@ -115,9 +123,9 @@ class Driver:
 def test_an_applied_pass_counts_and_is_no_longer_pending():
     loop = Driver()
     loop.backward()
-    assert loop.passes.pending() == set(NAMES)
+    assert loop.core.pending() == NUMBERS
     loop.step()
-    assert not loop.passes.pending()
+    assert not loop.core.pending()
     loop.assert_counts(4)
 
 
@@ -151,7 +159,7 @@ def test_a_cleared_pass_returns_if_the_step_includes_it():
         parameter.grad += first[name]
     loop.step()
     loop.assert_counts(5)
-    assert loop.passes.save()["sums"]
+    assert loop.core.history().sums
 
 
 EDITS = {
@@ -189,7 +197,7 @@ def sums_elsewhere(loop, weight, edit):
         edit(parameter)
     loop.step()
     loop.begin()
-    return loop.passes.save()["sums"]
+    return loop.core.history().sums
 
 
 @pytest.mark.parametrize("edit", EDITS)
@@ -216,14 +224,22 @@ def test_a_sample_of_a_large_tensor_finds_a_sum_in_another_memory_format(weight)
     parameter = torch.zeros(shape).to(memory_format=torch.channels_last)
     means = torch.randn(2, *shape, generator=random)
     means *= means.abs() > 3.3  # This keeps one element in a thousand.
-    sums = Sums(1)
+    core = _core.Loop(_core.LossyState(TOPK, 0, 1), [("w", shape)], True, 1, (0, 0))
+    core.bind([0], _core.Optimizer(_core.OptimizerKind.sgd, "SGD", 0, False, False, False))
+    samples = GradientSamples(core, 1)
     for mean in means:
-        sums.note_cleared({"w"})
+        samples.note_cleared(core.look([_core.Sight(0, None, False)]))
+        core.settle(list, holds_shards=False, is_scaled=False)
+        core.begin_bucket([0], [])
+        core.end_pass(False, False, [], [], None, None)
         parameter.grad = mean.to(memory_format=torch.channels_last)
-        sums.note_pass({"w": parameter})
+        samples.note_pass({0: parameter})
     parameter.grad = weight * means[0] + means[1] + 0.01
-    sums.note_step({"w": parameter})
-    assert sums.read_steps() is (Inclusion.INCLUDED if weight else Inclusion.EXCLUDED)
+    samples.note_step({0: parameter})
+    samples.read_steps()
+    core.note_applied([(0, 1.0)])
+    core.settle(list, holds_shards=False, is_scaled=False)
+    assert core.history().sums == bool(weight)
 
 
 def test_a_pass_counts_if_the_weights_have_moved_without_a_step():
@@ -231,7 +247,7 @@ def test_a_pass_counts_if_the_weights_have_moved_without_a_step():
     loop.backward()
     loop.move_weights()
     loop.passes.look_before_pass(loop.parameters)
-    assert loop.passes.has_unseen_optimizer
+    assert loop.core.has_unseen_optimizer
     loop.assert_counts(4)
 
 
@@ -245,7 +261,7 @@ def test_an_overflow_voids_all_passes_of_its_step():
 
 
 def applied_on_another_rank(numbers):
-    return [numbers[0], *[Use.APPLIED] * len(NAMES)]
+    return [numbers[0], *[APPLIED] * len(NAMES)]
 
 
 @pytest.mark.parametrize(
@@ -260,11 +276,45 @@ def test_a_cleared_pass_stays_unless_all_ranks_know_that_no_optimizer_had_it(hel
     assert torch.equal(loop.residual(), after)
 
 
-def test_a_failed_pass_is_not_pending():
+@pytest.mark.parametrize("size", [1.0, 1e30])
+@pytest.mark.parametrize("earlier_passes", [0, 1])
+def test_a_failed_step_leaves_no_trace_and_is_not_pending(earlier_passes, size):
     loop = Driver()
-    loop.passes.begin_tensor("a", accumulates=False, may_overflow=False)
-    loop.passes.fail_pass()
-    assert not loop.passes.pending()
+    for _ in range(earlier_passes):
+        loop.backward()
+    loop.fail(size)
+    assert not loop.core.pending()
+    loop.assert_counts(3)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_large_model_loses_its_residuals_once_and_keeps_no_discarded_pass(monkeypatch, fails):
+    monkeypatch.setattr(passes_module, "_CHEAP_COPIES", (0, 0))
+    loop = Driver()
+    loop.fail() if fails else loop.skip(1)
+    loop.begin()
+    assert not loop.residual().any()
+    loop.train(2)
+    before = loop.residual()
+    loop.fail() if fails else loop.skip(1)
+    loop.begin()
+    assert torch.equal(loop.residual(), before)
+
+
+def test_a_large_model_gets_back_all_that_was_cleared_for_a_pass_that_returns(monkeypatch):
+    monkeypatch.setattr(passes_module, "_CHEAP_COPIES", (0, 0))
+    test_a_cleared_pass_returns_if_the_step_includes_it()
+
+
+def test_a_checkpoint_leaves_out_a_gradient_that_is_still_there():
+    loop = Driver()
+    before = loop.residual()
+    loop.backward()
+    settlement = loop.passes.settle_for_now(loop.parameters, holds_shards=False)
+    assert torch.equal(loop.residual(), before)
+    settlement.restore()
+    loop.step()
+    loop.assert_counts(4)
 
 
 # --- stalls ---------------------------------------------------------------------------------------
@@ -312,7 +362,7 @@ def test_a_trial_follows_discards_of_large_means_and_the_first_loses_nothing(ski
 @pytest.mark.parametrize("small", [0, 2**22])
 @pytest.mark.parametrize("micro_batches", [1, 2])
 def test_a_trial_that_ends_a_series_of_another_length_halves(monkeypatch, small, micro_batches):
-    monkeypatch.setattr(backup, "_SMALL", small)
+    monkeypatch.setattr(passes_module, "_CHEAP_COPIES", (small, 0))
     loop = stalled_twice()
     expected = loop.residual() / 2 + micro_batches * SLOPE
     for _ in range(micro_batches):
@@ -333,8 +383,7 @@ def test_a_trial_that_the_loop_discards_halves_nothing(options):
 
 def test_a_trial_that_fails_halves_nothing():
     loop = stalled_twice()
-    loop.passes.begin_tensor("a", accumulates=False, may_overflow=False)
-    loop.passes.fail_pass()
+    loop.fail()
     loop.assert_counts(6)
 
 
@@ -388,7 +437,7 @@ def test_ranks_whose_histories_differ_start_them_again_before_they_halve():
 def test_a_stall_in_a_checkpoint_of_release_0_8_or_0_9_gets_its_trial(saved, skips):
     loop = Driver()
     loop.begin()
-    loop.passes.load(saved)
+    loop.core.load(_history_of(saved))
     expected = loop.residual() / 2 + SLOPE
     loop.skip(skips)
     loop.backward()
@@ -406,9 +455,10 @@ def test_a_checkpoint_at_any_point_of_a_stall_resumes_bit_for_bit(saved_at):
     unsaved, saved, resumed = Driver(), Driver(), Driver(steps=0)
     follow(unsaved, skips[:saved_at])
     follow(saved, skips[:saved_at])
-    with saved.passes.settled(saved.parameters, holds_shards=False) as passes:
-        resumed.state.load(saved.state.save())
-        resumed.passes.load(json.loads(json.dumps(passes)))
+    settlement = saved.passes.settle_for_now(saved.parameters, holds_shards=False)
+    resumed.state.load(saved.state.save())
+    resumed.core.load(settlement.history)
+    settlement.restore()
     for loop in (unsaved, saved, resumed):
         follow(loop, skips[saved_at:])
         assert has_halved(loop)
@@ -424,9 +474,9 @@ def test_steps_are_counted_and_not_their_micro_batches(skips):
     for _ in range(skips):
         loop.backward(overflows=True)
         loop.skip(1)
-    assert loop.passes.check.outcome is None
+    assert loop.core.outcome is None
     loop.begin()
-    assert loop.passes.check.outcome.skipped == skips / WINDOW
+    assert loop.core.outcome.skipped == skips / WINDOW
     assert len(loop.warnings) == (skips > 30)
 
 
@@ -436,7 +486,7 @@ def test_any_number_of_micro_batches_is_no_skipped_step():
         loop.backward()
     loop.step()
     loop.train(WINDOW)
-    assert loop.passes.check.outcome.skipped == 0
+    assert loop.core.outcome.skipped == 0
     assert not loop.warnings
 
 
@@ -455,5 +505,6 @@ def test_a_checkpoint_takes_zeroed_shards_for_a_skip_if_they_are_many_or_follow_
     for name in zeroed:
         driver.parameters[name].grad.zero_()
     driver.step()
-    with driver.passes.settled(driver.parameters, holds_shards=True):
-        assert torch.equal(driver.residual(), before if is_taken_back else after)
+    settlement = driver.passes.settle_for_now(driver.parameters, holds_shards=True)
+    assert torch.equal(driver.residual(), before if is_taken_back else after)
+    settlement.restore()

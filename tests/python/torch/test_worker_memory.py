@@ -24,7 +24,7 @@ from gradwire.torch import (
     register_backend,
 )
 from gradwire.torch._comm.link import Link, Window
-from gradwire.torch._lossy import backup
+from gradwire.torch._loop import passes
 from old_pytorch import fully_shard
 from ranks import run_ranks, successes
 from torch.nn.parallel import DistributedDataParallel
@@ -131,7 +131,7 @@ def measure(rank, world, front_end):
     assert LIBC.mallopt(M_MMAP_THRESHOLD, 2**16)  # Freed tensors then leave the resident memory.
     multiprocessing.current_process().daemon = False  # Otherwise it may have no children.
     gc.freeze()  # Collections then skip the objects of imported modules.
-    backup._SMALL = 0  # Small models would have a spare copy of their residuals.
+    passes._CHEAP_COPIES = 0, 0  # Small models would have a spare copy of their residuals.
     # Message buffers grow up to a multiple of the window, which even the shallow model must fill.
     Link.window = lambda _: Window(in_flight_bytes=2**16, segment_bytes=2**16)
     os.environ["GRADWIRE_NODE"] = str(rank // PER_NODE)
