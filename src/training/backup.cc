@@ -30,12 +30,12 @@ void Backup::begin_pass(const Flags& accumulates) {
   for (std::size_t t = 0; t < records_.size(); ++t) records_[t].is_current &= accumulates[t];
 }
 
-void Backup::begin(std::size_t t, bool accumulates, bool needs_copy, bool is_held) {
+void Backup::begin(std::size_t t, bool accumulates, bool needs_copy, bool is_followed) {
   lossy::TensorCoder* const coder = tensors_->coder(t);
   if (accumulates || coder == nullptr) return;
   Record& record = records_[t];
   record.began_at = tensors_->parameters().step;
-  record.is_current = needs_copy || keeps_copies_ || (is_held && record.is_cheap);
+  record.is_current = needs_copy || keeps_copies_ || (is_followed && record.is_cheap);
   if (!record.is_current || !keeps_anything(*coder)) {
     record.copy.reset();
     return;

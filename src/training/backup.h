@@ -31,8 +31,8 @@ class Backup {
   bool is_first(std::size_t t) const { return records_[t].began_at == records_[t].empty_at; }
 
   void begin_pass(const Flags& accumulates);
-  /// Call it before a pass changes the state. `is_held`: the loop's discards can be seen.
-  void begin(std::size_t t, bool accumulates, bool needs_copy, bool is_held);
+  /// Call it before a pass changes the state. `is_followed`: the front end sees its loop.
+  void begin(std::size_t t, bool accumulates, bool needs_copy, bool is_followed);
 
   /// Removes the pending passes from the state. All ranks do it for the same tensors.
   void undo(std::size_t t) const;

@@ -426,11 +426,15 @@ void Loop::judge_step(Stalls& judge, const Numbers& ended, const Uses& discarded
   }
   judge.note_applied(applied);
   if (has_incoming_spike_) return;  // Dense training would have skipped this batch too.
-  // A loop that cancels some gradients and applies the others is not skipping a step.
+  // A loop that cancels some gradients and applies the others is not skipping a step. Nor does a
+  // residual that has been cleared stall the next one.
   Norms skipped;
-  for (const std::size_t t : ended)
-    if (discarded[t] == Use::cleared || (discarded[t] == Use::cancelled && applied.empty()))
+  for (const std::size_t t : ended) {
+    const bool is_skipped =
+        discarded[t] == Use::cleared || (discarded[t] == Use::cancelled && applied.empty());
+    if (is_skipped && !records_[t].would_lose)
       skipped.emplace_back(t, records_[t].step_norm.value_or(0));
+  }
   judge.note_discarded(skipped);
 }
 
@@ -486,7 +490,8 @@ void Loop::begin_bucket(const Numbers& tensors, const Numbers& idle) {
     if (!options_.has_state) continue;
     if (is_watched_ || has_optimizer_) spikes_.watch(t, /*may_copy=*/record.is_held);
     const std::optional<Trial> trial = trial_of(t);
-    backup_.begin(t, record.accumulates, may_overflow_ || trial, record.is_held);
+    backup_.begin(t, record.accumulates, may_overflow_ || trial, record.is_held || is_watched_);
+    record.would_lose = !backup_.has_copy(t) && !backup_.is_first(t);
     if (trial && !(record.accumulates && trial->drops_rest)) backup_.withhold(t, trial->share);
   }
 }

@@ -220,6 +220,7 @@ class Loop {
     unsigned streak = 0;      ///< So many passes were taken back since one has counted.
     /// This adds up the agreed norms of the means of a step that has not ended.
     std::optional<double> step_norm = {};  // NOLINT(readability-redundant-member-init)
+    bool would_lose = false;  ///< Discarding that step clears a residual, for lack of a copy.
     // These last until the next pass begins.
     Use use = Use::unknown;
     bool is_passed_over = false;

@@ -66,7 +66,8 @@ void Momenta::begin_tensor(std::size_t t, bool accumulates, bool may_be_undone) 
   // A state of a release up to 0.17 delivers the velocity itself, for which its loop has set the
   // limit of its clipping.
   const bool is_scaled = tensors_->parameters().methods.defaults() == lossy::Defaults::tuned;
-  if (!accumulates) record.mean_factor = is_scaled ? 1 - applied.momentum : 1;
+  const bool is_gradient = tensors_->parameters().step == 0;  // The first velocity is one.
+  if (!accumulates) record.mean_factor = is_scaled && !is_gradient ? 1 - applied.momentum : 1;
   lossy::TensorCoder* const coder = tensors_->coder(t);
   if (coder == nullptr) return;
   coder->set_mean_factor(static_cast<float>(record.mean_factor));

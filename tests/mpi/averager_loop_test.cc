@@ -198,7 +198,7 @@ TEST(AveragerLoop, TheGuidesUpdateUnderDgcIsThatOfDenseSgd) {
     const mpi::SgdSettings sgd = averager.sgd(0);
     velocity = 0.9 * velocity + 1;
     EXPECT_TRUE(sgd.mean_is_velocity);
-    EXPECT_LT(mean[0], 1);
+    EXPECT_LE(mean[0], 1);
     EXPECT_NEAR((1 - sgd.dampening) * mean[0], velocity, 1e-4);
     // The weight decay has the weight of dense training's steady state.
     EXPECT_NEAR((1 - sgd.dampening) / (1 - sgd.momentum), 10, 1e-4);

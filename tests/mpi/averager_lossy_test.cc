@@ -43,8 +43,8 @@ struct HandWritten {
       if (state.has_momentum(tensor.name)) state.adjust(tensor.name, {.momentum = 0.9F});
     mpi::allreduce(bucket, values.data(), comm);
     state.end_step(true);
-    // The averager gives a velocity the size of a gradient.
-    if (state.has_momentum(tensors.front().name))
+    // The averager gives each velocity but the first the size of a gradient.
+    if (state.has_momentum(tensors.front().name) && state.step() > 1)
       for (float& value : values) value *= static_cast<float>(1 - 0.9);
     return values;
   }

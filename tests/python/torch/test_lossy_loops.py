@@ -234,13 +234,19 @@ def check_other_optimizers(rank, world):
         with case.assertNoLogs("gradwire", "WARNING"):
             silent = fit(rank, "dgc(keep=0.1,momentum=0,defaults=plain)", optimizer)
         assert_close(found, silent, rtol=0, atol=0)
-    with expect_warning("gradwire", "WARNING") as logs:
-        fit(rank, "dgc(momentum=0.9)", sgd(), dtype=torch.float64)
-        model = wrapped()
-        attach(model, "dgc(momentum=0.9)")
+    for spec, factor in (
+        ("dgc(keep=1,values=f32)", 1.0),
+        ("dgc(keep=1,momentum=0.9,mask=false,values=f32)", 1.9),
+    ):
+        attach(model := wrapped(), spec)
         masters = AdamW(copy.deepcopy(model.module).parameters())
-        train(model, rank, range(10), plain=True, optimizer=masters)
-    assert rank or ("get no momentum" in logs.output[1] and "applied twice" in logs.output[2])
+        means = []
+        for _ in range(2):
+            model.zero_grad()
+            loss_of(model, rank, 0).backward()
+            masters.step()
+            means.append(next(model.parameters()).grad.clone())
+        assert means[1].norm() / means[0].norm() == pytest.approx(factor, abs=0.1), spec
 
 
 @pytest.mark.slow

@@ -120,8 +120,8 @@ def given(rank: int, step: int) -> list[Any]:
 
 
 def check_not_finite(rank: int, world: int) -> Any:
-    """One rank has a NaN in a step's second bucket: all get an error, and what the ranks had sent
-    in the first one comes with later steps."""
+    """One rank has a NaN in a step's second bucket: all get an error, and nothing of the first
+    bucket comes with later steps."""
     model = DistributedDataParallel(Given(), bucket_cap_mb=0.001)
     state = attach(model, "topk(keep=0.02,defaults=plain)")
     applied = torch.zeros(40, 60)
@@ -144,7 +144,7 @@ def check_not_finite(rank: int, world: int) -> Any:
                 model(a, b).backward()
             state.reset()
             assert state.error is None
-    wanted = sum(given(r, step)[1] for r in range(world) for step in range(4)) / world
+    wanted = sum(given(r, step)[1] for r in range(world) for step in (0, 1, 3)) / world
     assert (applied - wanted).abs().max() < 1e-5
     return message, applied.numpy().tobytes()
 

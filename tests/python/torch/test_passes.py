@@ -327,6 +327,9 @@ def has_halved(loop):
 def stalled_twice(**options):
     """The next step is the trial that shows the loop to have a limit."""
     loop = Driver(**options)
+    if passes_module._CHEAP_COPIES == (0, 0):  # The first discard then clears the residual.
+        loop.skip(1)
+        loop.train(3)
     loop.skip(6)
     loop.train(3)
     loop.skip(2)

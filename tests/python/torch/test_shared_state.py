@@ -1,10 +1,12 @@
 """Ranks that have loaded different shared states repair them or stop, and never drift apart."""
 
+import json
+
 import pytest
 import torch
 import torch.distributed as dist
-from gradwire import _core
-from gradwire.torch import attach
+from gradwire import ArgumentError, _core
+from gradwire.torch import attach, merge_states
 from loops import logged_warnings
 from lossy_training import make_module, train, wrapped
 from old_pytorch import cpu_mesh, fully_shard
@@ -42,9 +44,16 @@ class Job:
         return self.state.state_dict()
 
 
+def without_trace(state):
+    """Releases up to 0.17 saved nothing that tells two runs apart."""
+    return state | {"loop": json.dumps(json.loads(state["loop"]) | {"trace": 0}), "ranks": {}}
+
+
 def check_repair(rank, world, layout):
     for spec in SPECS:
         right, other = (Job(layout, spec).train(first) for first in (0, 10))
+        if layout.startswith("DDP"):
+            right, other = without_trace(right), without_trace(other)
         for is_mixed in (False, True):
             job = Job(layout, spec)
             job.state.load_state_dict(other if is_mixed and rank >= world // 2 else right)
@@ -53,9 +62,24 @@ def check_repair(rank, world, layout):
             assert rank or sum("start anew" in line for line in said) == is_mixed, spec
 
 
+def check_refusal(rank, world):
+    for spec in (*SPECS, "topk"):
+        right, other = (Job("DDP", spec).train(first) for first in (0, 10))
+        job = Job("DDP", spec)
+        job.state.load_state_dict(other if rank else right)
+        with pytest.raises(RuntimeError, match="states of different runs"):
+            job.train(2)
+        with pytest.raises(ArgumentError, match="different steps or runs"):
+            merge_states([right, other], 0, 1)
+
+
+def test_states_of_different_runs_are_refused():
+    successes(run_ranks(check_refusal, 2, group_timeout_s=60))
+
+
 @pytest.mark.parametrize("layout", WORLDS)
 @pytest.mark.exhaustive(except_for=["DDP", "HSDP"])
-def test_states_of_different_runs_are_repaired_before_the_first_exchange(layout):
+def test_other_shared_states_are_repaired_before_the_first_exchange(layout):
     successes(run_ranks(check_repair, WORLDS[layout], layout, group_timeout_s=60))
 
 
