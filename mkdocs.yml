@@ -96,7 +96,6 @@ nav:
       - Behavior:
           - reference/ddp.md
           - reference/sharding.md
-          - reference/lossy.md
           - reference/networks.md
           - reference/nccl.md
           - reference/nccl-status.md

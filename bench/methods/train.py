@@ -113,7 +113,9 @@ class Replica:
             norm = float(torch.nn.utils.clip_grad_norm_(parameters, self.max_norm))
             self.clipping_factor = self.max_norm / max(self.max_norm, norm)
         self.optimizer.param_groups[0]["lr"] = rate
-        split_groups(self.optimizer, {self._named[name]: steps for name, steps in delays.items()})
+        split_groups(
+            self.optimizer, {self._named[name]: steps for name, steps in delays.items()}, {}
+        )
         # Without PyTorch's hooks, through which a real DDP hook in this process would interfere.
         type(self.optimizer).step.__wrapped__(self.optimizer)
         restore_groups(self.optimizer)

@@ -142,7 +142,7 @@ def test_checkpoints_after_an_interrupted_step_have_the_users_groups(loads):
     layer = torch.nn.Linear(2, 2)
     optimizer = AdamW(layer.parameters())
     before = optimizer.state_dict()
-    delay.split_groups(optimizer, {layer.weight: 99})
+    delay.split_groups(optimizer, {layer.weight: 99}, {})
     assert [group["betas"][0] for group in optimizer.param_groups] == [0, 0.9]
     if loads:
         optimizer.load_state_dict(before)

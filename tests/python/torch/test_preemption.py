@@ -70,8 +70,8 @@ def guides_loop() -> str:
 
 
 def shielded_loop() -> str:
-    """Return the guide's loop with the reference's loader."""
-    section = (ROOT / "docs/reference/lossy.md").read_text().split("### Saving on a signal")[1]
+    """Return the guide's loop with its shielded loader."""
+    section = (ROOT / "docs/guide/lossy.md").read_text().split("### Saving on SIGTERM")[1]
     shield = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
     loop, count = re.subn(r"^batches = .*\n", shield, guides_loop(), flags=re.MULTILINE)
     assert count == 1

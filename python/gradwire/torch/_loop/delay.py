@@ -1,6 +1,7 @@
-"""Gives each delayed parameter the momentum of ``src/training/delay.h`` for one step.
+"""Gives parameters the options that a lossy method needs, for one step of their optimizer.
 
-PyTorch has options per group only, so the groups are split for the duration of that step.
+Those are the momentum of ``src/training/delay.h``, or none where the method has applied it. PyTorch
+has options per group only, so the groups are split for the duration of that step.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from gradwire.torch._lossy.readback import Readback
 Group = dict[str, Any]
 Options = tuple[tuple[str, Any], ...]
 
+_PLAIN = {"momentum": 0, "dampening": 0, "nesterov": False, "weight_decay": 0}
 #: The user's groups while an optimizer is split, and None between its steps.
 _originals: weakref.WeakKeyDictionary[Any, list[Group] | None] = weakref.WeakKeyDictionary()
 #: The split groups of a step in progress, while its state is being read.
@@ -29,20 +31,25 @@ _handles: weakref.WeakKeyDictionary[Any, list[RemovableHandle]] = weakref.WeakKe
 _prefetched: weakref.WeakKeyDictionary[Any, Readback[torch.Tensor]] = weakref.WeakKeyDictionary()
 
 
-def split_groups(optimizer: Any, delays: Mapping[Any, float]) -> None:
-    """Compensate the delays, in steps by parameter, until ``restore_groups``."""
-    if not delays:
+def split_groups(optimizer: Any, delays: Mapping[Any, float], gains: Mapping[Any, float]) -> None:
+    """Until ``restore_groups``, compensate the delays, in steps by parameter.
+
+    gains: SGD subtracts the gradients of these parameters as they are, times the gain and its rate.
+    """
+    if not (delays or gains):
         return
     groups, steps = [], _prefetched[optimizer].numbers() if optimizer in _prefetched else {}
     for group in optimizer.param_groups:
-        members: dict[Options, list[Any]] = defaultdict(list)
+        members: dict[Options | float, list[Any]] = defaultdict(list)
         for parameter in group["params"]:
-            options: Options = ()
-            if delay := delays.get(parameter):
+            key: Options | float = gains.get(parameter, ())
+            if delays and (delay := delays.get(parameter)):
                 step = optimizer.state.get(parameter, {}).get("step", 0)
-                options = _options(group, int(steps.get(step, step)), delay)
-            members[options].append(parameter)
-        groups += [{**group, **dict(options), "params": own} for options, own in members.items()]
+                key = _options(group, int(steps.get(step, step)), delay)
+            members[key].append(parameter)
+        for key, own in members.items():
+            options = dict(key) if isinstance(key, tuple) else _PLAIN | {"lr": group["lr"] * key}
+            groups.append({**group, **options, "params": own})
     if optimizer not in _handles:
         # A signal handler may read the state during a step, and one that raises runs no post-hook.
         _handles[optimizer] = [

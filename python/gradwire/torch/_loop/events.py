@@ -14,11 +14,12 @@ from gradwire.torch import _compat
 from gradwire.torch._loop import delay, momentum
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+ByParameter = dict[torch.Tensor, float]
 
 
 class Observer(Protocol):
     def before_optimizer_step(self, optimizer: Optimizer) -> None: ...
-    def note_gradients(self, optimizer: Optimizer) -> dict[torch.Tensor, float]: ...
+    def note_gradients(self, optimizer: Optimizer) -> tuple[ByParameter, ByParameter]: ...
     def after_optimizer_step(self, optimizer: Optimizer) -> None: ...
     def note_loss_scale(self, scale: float | torch.Tensor) -> None: ...
 
@@ -80,10 +81,12 @@ def before_step(
     can_compensate = bool(observers) and momentum.can_compensate(optimizer)
 
     def look() -> None:
-        delays: dict[torch.Tensor, float] = {}
-        for observer in observers:
-            delays |= observer.note_gradients(optimizer)
-        delay.split_groups(optimizer, delays)
+        delays: ByParameter = {}
+        gains: ByParameter = {}
+        for own_delays, own_gains in (own.note_gradients(optimizer) for own in observers):
+            delays |= own_delays
+            gains |= own_gains
+        delay.split_groups(optimizer, delays, gains)
 
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     other_hooks = len(_compat.optimizer_hooks(optimizer, "step_pre")) - (optimizer in _bindings)

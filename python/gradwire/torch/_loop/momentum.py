@@ -70,59 +70,52 @@ def _describe(optimizer: Any, group: Mapping[str, Any]) -> Optimizer:
     )
 
 
-class Takeover:
-    """One step of SGD with gradients that already are velocities, apart from a factor.
+@torch.no_grad()
+def take_over(
+    optimizer: Any, group: dict[str, Any], factors: Mapping[Any, float], is_new: bool
+) -> dict[Any, float]:
+    """Begin a step of SGD for parameters whose gradients are velocities, times these factors.
 
-    The optimizer's buffer holds only the momentum of the weight decay, as in the optimizer of DGC's
-    authors.
+    It applies the weight decay, whose momentum is all that the optimizer's buffers hold, as in the
+    optimizer of DGC's authors. Returns by what SGD, without momentum and decay, must multiply each
+    gradient. is_new: the buffers may still hold gradients.
     """
+    state, gain = optimizer.state, 1 - group["dampening"]
+    gains = {p: gain / factor for p, factor in factors.items()}
+    fresh = [p for p in factors if state[p].get("momentum_buffer") is None]
+    for parameter in fresh:  # SGD does not dampen its first step.
+        state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+        gains[parameter] = 1 / factors[parameter]
+    if group["weight_decay"] or is_new:
+        begun = list(factors.keys() - fresh) if fresh else list(factors)
+        _decay(optimizer, group, fresh, 1.0)
+        _decay(optimizer, group, begun, gain)
+    return gains
 
-    @torch.no_grad()
-    def __init__(
-        self, optimizer: Any, group: dict[str, Any], parameters: list[Any], factor: float
-    ) -> None:
-        self._optimizer, self._group, self._parameters = optimizer, group, parameters
-        self._factor = factor
-        self._gradients = _compat.all_values(p.grad for p in parameters)
-        if factor != 1:
-            torch._foreach_mul_(self._gradients, 1 / factor)
-        self._next_buffers = self._decay_momentum() if group["weight_decay"] else None
 
-    def _buffers(self) -> dict[int, Any]:
-        state = self._optimizer.state
-        found = (state[p].get("momentum_buffer") if p in state else None for p in self._parameters)
-        buffers = {k: buffer for k, buffer in enumerate(found) if buffer is not None}
-        return dict(zip(buffers, _compat.all_values(buffers.values()), strict=True))
-
-    def _decay_momentum(self) -> Any:
-        """Return SGD's next momentum buffers for gradients of zero, on this rank."""
-        group = self._group
-        decays = torch._foreach_mul(_compat.all_values(self._parameters), group["weight_decay"])
-        if earlier := self._buffers():
-            own = [decays[k] for k in earlier]
-            torch._foreach_mul_(own, 1 - group["dampening"])
-            torch._foreach_add_(own, list(earlier.values()), alpha=group["momentum"])
-        return decays
-
-    @torch.no_grad()
-    def end(self) -> None:
-        """Take the gradients out of the buffers, and give them their size again."""
-        if self._factor != 1:
-            torch._foreach_mul_(self._gradients, self._factor)
-        if not (found := self._buffers()):
-            return
-        buffers, group, decays = list(found.values()), self._group, self._next_buffers
-        wanted = None if decays is None else [decays[k] for k in found]
-        # A fused kernel skips the step if this is not zero. Reading it would wait for the device.
-        if (found_inf := getattr(self._optimizer, "found_inf", None)) is not None:
-            was_skipped = torch.as_tensor(found_inf).reshape(()) != 0
-            pairs = zip(buffers, wanted or [0.0] * len(buffers), strict=True)
-            wanted = [torch.where(was_skipped.to(now.device), now, own) for now, own in pairs]
-        if group["nesterov"]:  # which has applied the gradient 1 + momentum times
-            gradients = buffers if wanted is None else torch._foreach_sub(buffers, wanted)
-            weights = _compat.all_values(self._parameters[k] for k in found)
-            torch._foreach_add_(weights, gradients, alpha=float(group["lr"]) * group["momentum"])
-        if wanted is None:
-            torch._foreach_zero_(buffers)
-        else:
-            torch._foreach_copy_(buffers, wanted)
+def _decay(optimizer: Any, group: dict[str, Any], parameters: list[Any], gain: float) -> None:
+    if not parameters:
+        return
+    weights, decay, momentum = (
+        _compat.all_values(parameters),
+        group["weight_decay"],
+        group["momentum"],
+    )
+    buffers = _compat.all_values(optimizer.state[p]["momentum_buffer"] for p in parameters)
+    # A fused kernel skips the step if this is not zero. Reading it would wait for the device.
+    found_inf = getattr(optimizer, "found_inf", None)
+    steps = buffers if found_inf is None else [buffer.clone() for buffer in buffers]
+    torch._foreach_mul_(steps, momentum)
+    torch._foreach_add_(steps, weights, alpha=gain * decay)
+    if found_inf is not None:
+        for buffer, step in zip(buffers, steps, strict=True):
+            buffer.copy_(torch.where(found_inf.reshape(()).to(step.device) != 0, buffer, step))
+    if group["nesterov"]:
+        steps = list(torch._foreach_mul(steps, momentum))
+        torch._foreach_add_(steps, weights, alpha=decay)
+    rate = group["lr"] if found_inf is None else group["lr"] * (found_inf.reshape(()) == 0)
+    if torch.is_tensor(rate):
+        steps, rate = [step * rate.to(step.device) for step in steps], 1.0
+    torch._foreach_add_(weights, steps, alpha=-rate)
+    if not decay:
+        torch._foreach_zero_(buffers)

@@ -7,7 +7,6 @@ Each ``BackwardPass`` then acts on them, on the communication thread.
 from __future__ import annotations
 
 import weakref
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -20,7 +19,7 @@ from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._loop import discovery, events, resuming
 from gradwire.torch._loop.gradients import GradientWatch
-from gradwire.torch._loop.momentum import Group, Takeover, groups_of
+from gradwire.torch._loop.momentum import Group, groups_of, take_over
 from gradwire.torch._loop.passes import Extremes, Passes
 from gradwire.torch._loop.scaling import LossScale, Scaler
 from gradwire.torch._lossy.bucketing import Bucketing
@@ -40,8 +39,9 @@ class LossyReducer:
         self.watch = GradientWatch({})
         self.bucketing = Bucketing()
         self.passes = Passes(means, names.parameters())
-        #: These last from the beginning of an optimizer's step to its end, by the optimizer's id.
-        self._steps: dict[int, tuple[list[Group], set[int], list[Takeover]]] = {}
+        #: These last from the beginning of a step until its gradients exist, by the optimizer's id.
+        self._steps: dict[int, tuple[list[Group], set[int]]] = {}
+        self._taken_before: set[int] = set()  # SGD's buffers of these hold no gradients.
         self.has_copies = False  #: Other groups of ranks have copies of some parameters.
         self.is_ddp = False
         self._is_bound = False
@@ -176,29 +176,32 @@ class LossyReducer:
             )
         hand_over = self.passes.loop.hand_over
         taken = {t for group in groups for t in hand_over(list(group.parameters), group.described)}
-        self._steps[id(optimizer)] = groups, taken, []
+        self._steps[id(optimizer)] = groups, taken
 
-    def note_gradients(self, optimizer: Any) -> dict[Any, float]:
-        """Return the delays that the step is to compensate, by parameter."""
+    def note_gradients(self, optimizer: Any) -> tuple[dict[Any, float], dict[Any, float]]:
+        """Return the delays and the gains of ``delay.split_groups``."""
         if id(optimizer) not in self._steps:
-            return {}
-        (groups, taken, takeovers), loop = self._steps[id(optimizer)], self.passes.loop
+            return {}, {}
+        (groups, taken), loop = self._steps.pop(id(optimizer)), self.passes.loop
         held = {t: parameter for group in groups for t, parameter in group.parameters.items()}
         self.passes.look_before_step(held, getattr(optimizer, "grad_scale", None))
         if not self.has_history and self.means.has_state and loop.is_stepping:
             self._warn_if_resumed(optimizer, groups)
-        delays = {}
+        delays, gains = {}, {}
         taken = taken.intersection(loop.pending()) if taken else taken
         for options, described, parameters in groups:
-            factors, by_factor = dict(loop.mean_factors(list(parameters))), defaultdict(list)
-            for t, parameter in parameters.items() if taken else ():
-                if t in taken and parameter.grad is not None:
-                    by_factor[factors.get(t, 1.0)].append(parameter)
-            takeovers += [Takeover(optimizer, options, own, f) for f, own in by_factor.items()]
+            if own := [t for t, p in parameters.items() if t in taken and p.grad is not None]:
+                factors, is_new = (
+                    dict(loop.mean_factors(own)),
+                    not self._taken_before.issuperset(own),
+                )
+                given = {parameters[t]: factors.get(t, 1.0) for t in own}
+                gains |= take_over(optimizer, options, given, is_new)
+                self._taken_before.update(own)
             if not hasattr(optimizer, "optim"):  # ZeroRedundancyOptimizer leaves the step to that.
                 others = [t for t in parameters if t not in taken]
                 delays |= {parameters[t]: steps for t, steps in loop.delays(others, described)}
-        return delays
+        return delays, gains
 
     def _warn_if_resumed(self, optimizer: Any, groups: list[Group]) -> None:
         states = (
@@ -208,9 +211,6 @@ class LossyReducer:
             self.means.warn(resuming.WARNING)
 
     def after_optimizer_step(self, optimizer: Any) -> None:
-        _, _, takeovers = self._steps.pop(id(optimizer), ([], set(), []))
-        for takeover in takeovers:
-            takeover.end()
         self.has_history = self.has_history or self.passes.loop.is_stepping
         self.passes.loop.end_step()
         self.passes.log_warnings()

@@ -369,8 +369,7 @@ class HostRoute:
     def _end_step(self, end: StepEnd, has_exchanged: bool) -> None:
         """Combine the ranks' status, and end the step with the outcome that follows from it.
 
-        Error feedback is committed on success and restored after an overflow. After a failure it
-        is neither, so the residuals keep the step's gradients.
+        Error feedback is committed on success, and taken back after an overflow or a failure.
         """
         context, failures = self._context, self._supervisor.failures
         tuner, lossy = context.tuner, context.lossy
