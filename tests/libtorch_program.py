@@ -33,7 +33,7 @@ def _run(*command, **options):
     return done.stdout
 
 
-def build(target, *link_options):
+def build(target, *link_options, source="tests/libtorch/data_parallel_test.cc"):
     torch = Path(find_spec("torch").origin).parent
     compiler, *mpi = shlex.split(_run("mpicxx", "-show"))
     folders = [torch / "include", torch / "include/torch/csrc/api/include"]
@@ -43,7 +43,6 @@ def build(target, *link_options):
     options += [f"-isystem{folder}" for folder in folders]
     cache = ["ccache"] if shutil.which("ccache") else []
     compiled = target.with_suffix(".o")
-    source = "tests/libtorch/data_parallel_test.cc"
     variables = os.environ | {"CCACHE_BASEDIR": str(ROOT)}
     _run(*cache, compiler, *options, "-c", source, "-o", compiled, cwd=ROOT, env=variables)
     libraries = [*LIBRARIES, "-lgmock", "-lgtest", "-ltorch_cpu", "-lc10"]
