@@ -31,6 +31,7 @@ class TensorBuffer {
   void reset(std::uint8_t* memory);
   /// From now on, `put` multiplies a dense or sparse mean by this.
   void set_factor(float factor) noexcept { factor_ = factor; }
+  float factor() const noexcept { return factor_; }
 
   std::size_t size() const noexcept { return size_; }
   /// Threads may use different ranges at once, here and in the dense `put`.
