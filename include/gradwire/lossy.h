@@ -89,7 +89,7 @@ struct LossyAdjustment {
 };
 
 /// How long a tensor's gradients wait in the error-feedback state. Momentum delays them further,
-/// which costs accuracy; see docs/reference/lossy.md, "Delay compensation".
+/// which costs accuracy; see docs/guide/lossy.md, "Delay compensation".
 struct LossyDelay {
   std::string name;
   double steps = 0;

@@ -21,17 +21,14 @@ constexpr double kLargestNorm = 1e100;
 /// It loses against every other rank's number.
 constexpr std::int64_t kAbstention = INT64_MIN / 2;
 
-/// The positions in a vote, which the norms follow. A number cancels with its negation if all ranks
-/// have the same.
+/// The positions in a vote. The norms follow, and then the trace and its negation if runs are
+/// compared. A number cancels with its negation if all ranks have the same.
 enum VoteField : std::uint8_t {
-  kSpikeVote,
-  kIncomingVote,
+  kSpikeVote,  ///< It is 1 for a spike in the means alone, and 2 for one in the gradients.
   kScaleVote,
   kConfirmingVote,
   kChecksumVote,
   kNegatedChecksumVote,
-  kTraceVote,
-  kNegatedTraceVote,
   kVoteFields,
 };
 
@@ -414,15 +411,14 @@ void Loop::judge_step(Stalls& judge, const Numbers& ended, const Uses& discarded
   for (const std::size_t t : ended) {
     if (discarded[t] != Use::unknown) continue;
     applied.emplace_back(t, records_[t].step_norm.value_or(0));
-    if (!trial_of(t).value_or(Trial()).drops_rest) continue;
-    records_[t].streak = 0;
+    const std::optional<Trial> trial = trial_of(t);
+    if (trial) records_[t].streak = 0;
+    if (!trial || !trial->drops_rest) continue;
     advice_.warn(
         "the loop skips ordinary batches until their gradient is made smaller, so it seems to "
-        "limit "
-        "the norm. A delivered gradient includes the residual, so it can be far larger than a "
-        "dense "
-        "one. Whenever this happens, the residual is now halved until the loop steps again, which "
-        "loses part of the earlier gradients. Raise the limit, or use qsgd");
+        "limit the norm. A delivered gradient includes the residual, so it can be far larger than "
+        "a dense one. Whenever this happens, the residual is now halved until the loop steps "
+        "again, which loses part of the earlier gradients. Raise the limit, or use qsgd");
   }
   judge.note_applied(applied);
   if (has_incoming_spike_) return;  // Dense training would have skipped this batch too.
@@ -545,19 +541,18 @@ std::string Loop::agree(const Findings& of_all_ranks) {
 std::vector<std::int64_t> Loop::vote(bool compares_runs) const {
   const Lock lock(mutex_);
   const Findings own = own_findings();
-  std::vector<std::int64_t> numbers(kVoteFields, kAbstention);
-  numbers[kSpikeVote] = own.has_spike ? 1 : 0;
-  numbers[kIncomingVote] = own.has_incoming_spike ? 1 : 0;
+  std::vector<std::int64_t> numbers(kVoteFields);
+  numbers[kSpikeVote] = (own.has_spike ? 1 : 0) + (own.has_incoming_spike ? 1 : 0);
   numbers[kScaleVote] = std::bit_cast<std::int64_t>(own.scale_change);
   numbers[kConfirmingVote] = own.confirms_scale ? 1 : 0;
   numbers[kChecksumVote] = stalls_.checksum();
   numbers[kNegatedChecksumVote] = -numbers[kChecksumVote];
-  if (compares_runs && trace_ != 0) {
-    numbers[kTraceVote] = static_cast<std::int64_t>(trace_);
-    numbers[kNegatedTraceVote] = -numbers[kTraceVote];
-  }
   for (const Record& record : records_)
     if (options_.has_state) numbers.push_back(std::bit_cast<std::int64_t>(record.norm));
+  const auto trace = static_cast<std::int64_t>(trace_);
+  if (compares_runs)
+    for (const std::int64_t own_trace : {trace, -trace})
+      numbers.push_back(trace != 0 ? own_trace : kAbstention);
   return numbers;
 }
 
@@ -570,8 +565,10 @@ std::string Loop::take_vote(const std::vector<std::int64_t>& joined) {
     stalls_ = Stalls(tensors_, /*has_residuals=*/true);
     for (Record& record : records_) record.step_norm.reset();
   }
-  if (const std::int64_t trace = joined.at(kTraceVote); trace != kAbstention) {
-    if (trace != -joined.at(kNegatedTraceVote)) {
+  const std::size_t at = kVoteFields + (options_.has_state ? records_.size() : 0);
+  if (const std::int64_t trace = at < joined.size() ? joined[at] : kAbstention;
+      trace != kAbstention) {
+    if (trace != -joined.at(at + 1)) {
       return "the ranks have loaded states of different runs; load each rank's own state from one "
              "checkpoint, or rank 0's on all ranks";
     }
@@ -579,7 +576,7 @@ std::string Loop::take_vote(const std::vector<std::int64_t>& joined) {
   }
   return take_findings({
       .has_spike = joined[kSpikeVote] != 0,
-      .has_incoming_spike = joined[kIncomingVote] != 0,
+      .has_incoming_spike = joined[kSpikeVote] == 2,
       .scale_change = std::bit_cast<double>(joined[kScaleVote]),
       .confirms_scale = joined[kConfirmingVote] != 0,
   });

@@ -60,7 +60,7 @@ def test_a_guide_trains_and_saves(name, files, tmp_path):
 
 
 def test_the_guides_lossy_checkpoint_holds_all_that_changes(tmp_path):
-    save, load = snippets_of("lossy#Checkpoints")
+    save, load, _ = snippets_of("lossy#Checkpoints")
     after = save + MORE_STEPS + load + MORE_STEPS
     for text in run_guide("lossy#Choosing a method", tmp_path, after=after):
         unbroken, resumed = text.split()[-2:]
@@ -68,7 +68,7 @@ def test_the_guides_lossy_checkpoint_holds_all_that_changes(tmp_path):
 
 
 def test_the_guides_preemption_saves_one_step_although_only_one_rank_has_the_signal(tmp_path):
-    (loop,), (_, load) = snippets_of("lossy#Preemption"), snippets_of("lossy#Checkpoints")
+    loop, load = snippets_of("lossy#Preemption")[0], snippets_of("lossy#Checkpoints")[1]
     before = """
 import multiprocessing
 

@@ -12,7 +12,7 @@ import accelerator  # noqa: E402
 from device_training import CPU, Model, form_nodes, replicated, sgd, sharded, train  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
-from gradwire.torch._loop import samples, sums  # noqa: E402
+from gradwire.torch._loop import samples  # noqa: E402
 from gradwire.torch._lossy import local_group  # noqa: E402
 from gradwire.torch._lossy.buckets import LossyBuckets  # noqa: E402
 from gradwire.torch._session.routes import chunks  # noqa: E402
@@ -69,7 +69,7 @@ def test_chunks_of_every_dtype_give_the_bits_of_the_cpu_on_a_device():
 def bounded(rank, world, device):
     begin(range(world))
     samples._WEIGHTS = samples._LEAST_WEIGHTS = 16  # Like the chunks, for a model of this size.
-    sums._SAMPLE = sums._LEAST_SAMPLE = 16
+    samples._core.sample_stride = lambda elements, tensors: elements // 16 | 1
     trained(replicated(device), TOPK)
     return simulation.pinned_bytes() / sum(p.nbytes for p in Model(CPU).parameters())
 

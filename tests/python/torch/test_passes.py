@@ -22,7 +22,7 @@ NUMBERS = [0, 1]
 WINDOW = 50
 APPLIED = 4
 #: These are positions in the vote.
-VOTES = {"has_incoming_spike": 1, "checksum": 4}
+VOTES = {"spike": 0, "checksum": 3}
 SLOPE = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
 
 
@@ -390,9 +390,7 @@ def test_a_trial_that_fails_halves_nothing():
     loop.assert_counts(6)
 
 
-@pytest.mark.parametrize(
-    "options", [{"size": 100.0}, {"has_incoming_spike": 1}, {"overflows": True}]
-)
+@pytest.mark.parametrize("options", [{"size": 100.0}, {"spike": 2}, {"overflows": True}])
 def test_bad_batches_on_any_rank_are_no_stall(options):
     loop = Driver()
     loop.skip(60, **options)

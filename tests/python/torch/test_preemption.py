@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from guides import ROOT, snippets_of
+from guides import snippets_of
 
 pytestmark = [
     pytest.mark.slow,
@@ -65,14 +65,12 @@ def preempt(loop: str, name: str, targets: str, folder: Path) -> int:
 
 
 def guides_loop() -> str:
-    (loop,) = snippets_of("lossy#Preemption")
-    return loop
+    return snippets_of("lossy#Preemption")[0]
 
 
 def shielded_loop() -> str:
     """Return the guide's loop with its shielded loader."""
-    section = (ROOT / "docs/guide/lossy.md").read_text().split("### Saving on SIGTERM")[1]
-    shield = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
+    _, shield = snippets_of("lossy#Preemption")
     loop, count = re.subn(r"^batches = .*\n", shield, guides_loop(), flags=re.MULTILINE)
     assert count == 1
     return loop
@@ -83,7 +81,7 @@ def test_the_loop_saves_when_torchrun_passes_its_signal_on(tmp_path, loop, name)
     preempt(loop(), name, "[os.getppid()] if dist.get_rank() == 0 else []", tmp_path)
 
 
-def test_the_references_workers_survive_sigterm_and_still_end_with_their_rank(tmp_path):
+def test_shielded_workers_survive_sigterm_and_still_end_with_their_rank(tmp_path):
     loop = shielded_loop().replace("**workers", "persistent_workers=True, **workers")
     assert preempt(loop, "TERM", "[child.pid for child in children] + [os.getpid()]", tmp_path) == 0
 

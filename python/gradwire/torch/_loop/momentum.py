@@ -113,8 +113,9 @@ def _decay(optimizer: Any, group: dict[str, Any], parameters: list[Any], gain: f
     if group["nesterov"]:
         steps = list(torch._foreach_mul(steps, momentum))
         torch._foreach_add_(steps, weights, alpha=decay)
-    rate = group["lr"] if found_inf is None else group["lr"] * (found_inf.reshape(()) == 0)
-    if torch.is_tensor(rate):
+    if found_inf is not None:
+        steps = [step * (found_inf.reshape(()).to(step.device) == 0) for step in steps]
+    if torch.is_tensor(rate := group["lr"]):
         steps, rate = [step * rate.to(step.device) for step in steps], 1.0
     torch._foreach_add_(weights, steps, alpha=-rate)
     if not decay:
