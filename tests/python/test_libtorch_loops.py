@@ -121,7 +121,7 @@ class Loop:
         self.backward(math.inf if dist.get_rank() == 1 else size, seed)
 
     def fail(self, size, seed):
-        with pytest.raises(RuntimeError, match="finite|NaN"):
+        with pytest.raises(RuntimeError, match=r"finite|NaN"):
             self.overflow(size, seed)
         self.state.reset()
 

@@ -14,7 +14,7 @@ import gradwire  # noqa: E402
 from gradwire import _core  # noqa: E402
 from gradwire.torch import ShardedOptimizer, attach  # noqa: E402
 from gradwire.torch._session.padded import unpadded  # noqa: E402
-from lossy_training import STATEFUL, bits, loss_of, train, wrapped  # noqa: E402
+from lossy_training import STATEFUL, bits, loss_of, wrapped  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 from torch.optim import SGD, AdamW  # noqa: E402
