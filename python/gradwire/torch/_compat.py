@@ -8,12 +8,14 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def has_version(needed: str) -> bool:
@@ -336,9 +338,15 @@ def all_values(tensors: Iterable[Any]) -> list[Any]:
     return [t if type(t) in plain and not t.is_complex() else values_of(t) for t in tensors]
 
 
+def no_grad(function: _Function) -> _Function:
+    """Decorate like ``torch.no_grad()``, with a type that does not depend on PyTorch's."""
+    decorated: _Function = torch.no_grad()(function)
+    return decorated
+
+
 def concatenate(tensors: list[torch.Tensor]) -> torch.Tensor:
     """Copy the elements of tensors of any shapes into one vector, without a loop in Python."""
-    flat: torch.Tensor = torch._C._nn.flatten_dense_tensors(tensors)  # type: ignore[attr-defined]
+    flat: torch.Tensor = torch._C._nn.flatten_dense_tensors(tensors)
     return flat.clone() if len(tensors) == 1 else flat
 
 

@@ -10,7 +10,7 @@ is rolled back.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -29,7 +29,7 @@ from gradwire.torch._lossy.facts import fingerprint
 class BackwardPass:
     """It belongs to the communication thread. A step without lossy buckets skips ``begin``."""
 
-    def __init__(self, lossy: LossyReducer, maximum: Callable[[list[int]], list[int]]) -> None:
+    def __init__(self, lossy: LossyReducer, maximum: Callable[[Sequence[int]], list[int]]) -> None:
         """maximum: a collective."""
         self._lossy, self._means, self._maximum = lossy, lossy.means, maximum
         self._passes, self._loop = lossy.passes, lossy.passes.loop

@@ -70,7 +70,7 @@ def _describe(optimizer: Any, group: Mapping[str, Any]) -> Optimizer:
     )
 
 
-@torch.no_grad()
+@_compat.no_grad
 def take_over(
     optimizer: Any, group: dict[str, Any], factors: Mapping[Any, float], is_new: bool
 ) -> dict[Any, float]:

@@ -119,7 +119,9 @@ class LossyReducer:
     @property
     def outcome(self) -> LossyOutcome | None:
         own = self.passes.loop.outcome
-        return own and LossyOutcome(own.skipped, own.removed, own.residual, tuple(own.warnings))
+        if own is None:
+            return None
+        return LossyOutcome(own.skipped, own.removed, own.residual, tuple(own.warnings))
 
     def turn_momentum_off(self) -> None:
         names = filter(self.means.state.has_momentum, self.passes.names)
@@ -187,7 +189,8 @@ class LossyReducer:
         self.passes.look_before_step(held, getattr(optimizer, "grad_scale", None))
         if not self.has_history and self.means.has_state and loop.is_stepping:
             self._warn_if_resumed(optimizer, groups)
-        delays, gains = {}, {}
+        delays: dict[Any, float] = {}
+        gains: dict[Any, float] = {}
         taken = taken.intersection(loop.pending()) if taken else taken
         for options, described, parameters in groups:
             if own := [t for t, p in parameters.items() if t in taken and p.grad is not None]:

@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-import torch
 
 from gradwire import _core
 from gradwire.torch import _compat
@@ -33,7 +32,7 @@ class WeightSamples:
         now = self._read(parameters).tensors()
         return {name for name in now if name in before and (before[name] != now[name]).any()}
 
-    @torch.no_grad()
+    @_compat.no_grad
     def _read(self, parameters: Mapping[str, Any]) -> Readback[str]:
         length, samples = self._length, {}
         for name, values in zip(parameters, _compat.all_values(parameters.values()), strict=True):
@@ -74,7 +73,7 @@ class GradientSamples:
         for step in steps:
             self._loop.note_sums([(t, a, last.get(t, a[:0])) for t, a in _arrays(step).items()])
 
-    @torch.no_grad()
+    @_compat.no_grad
     def _sample(self, parameters: Mapping[int, Any]) -> Readback[int]:
         gradients = {t: grad for t, p in parameters.items() if (grad := p.grad) is not None}
         samples = dict(zip(gradients, _compat.all_values(gradients.values()), strict=True))

@@ -57,7 +57,7 @@ class Readback(Generic[Key]):
 class Norms(Generic[Key]):
     """The norms of some gradients, on their way to the host."""
 
-    @torch.no_grad()
+    @_compat.no_grad
     def __init__(self, gradients: Mapping[Key, torch.Tensor], divisor: Any) -> None:
         """divisor: a number, a tensor or None."""
         values = dict(zip(gradients, _compat.all_values(gradients.values()), strict=True))
