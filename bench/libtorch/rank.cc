@@ -4,18 +4,22 @@
 // Each contender has a model of its own. For each batch size in the list, they all take one step
 // in turn. A contender is `alone`, `flat`, `buckets` or a spec. Rank 0 prints these lines:
 //   step CONTENDER BATCH MILLISECONDS SHARE_OF_BYTES    for every step but the first
+//   head CONTENDER SHARE_OF_THE_HEAD                    likewise, for the model `lstm`
 //   weights CONTENDER BYTES HASH                        for every rank, at the end
+//   peak CONTENDER BYTES                                if there is only one contender
 #include <cstdlib>
 #include <iostream>
 #include <list>
 #include <sched.h>
 #include <sstream>
+#include <sys/resource.h>
 
 #include "../../examples/libtorch/fashion_mnist.h"
 #include "../../examples/libtorch/vgg.h"
 #include "baselines.h"
 #include "gradwire/hash.h"
 #include "gradwire/libtorch.h"
+#include "language_model.h"
 
 namespace {
 
@@ -37,7 +41,16 @@ torch::nn::Sequential make_model(const std::string& name, std::int64_t width) {
   torch::manual_seed(0);
   if (name == "vgg16") return vgg16(width);
   if (name == "perceptron") return perceptron(width);
+  if (name == "lstm") return torch::nn::Sequential(std::make_shared<LanguageModel>(width));
   throw std::invalid_argument("unknown model " + name);
+}
+
+/// Returns random words, each with the next one as its label.
+Batch draw_words(std::int64_t size, std::int64_t width, int seed) {
+  torch::manual_seed(seed);
+  const torch::Tensor words =
+      torch::randint(LanguageModel::words(width), {LanguageModel::kTokens + 1, size});
+  return {.images = words.slice(0, 0, -1), .labels = words.slice(0, 1).flatten()};
 }
 
 class Contender {
@@ -56,6 +69,7 @@ class Contender {
   }
 
   const std::string& name() const { return name_; }
+  const LanguageModel* language_model() const { return model_->ptr(0)->as<LanguageModel>(); }
   torch::Tensor weights() const {
     return torch::nn::utils::parameters_to_vector(model_->parameters());
   }
@@ -106,6 +120,13 @@ void keep_one_core(int rank, int world) {
   torch::set_num_threads(1);
 }
 
+void print_peak(const Contender& contender) {
+  rusage usage{};
+  getrusage(RUSAGE_SELF, &usage);
+  // NOLINTNEXTLINE(*-union-access): glibc declares it so
+  std::cout << "peak " << contender.name() << ' ' << 1024 * usage.ru_maxrss << '\n';
+}
+
 void print_weights(const Contender& contender, int rank, int world) {
   const torch::Tensor weights = contender.weights();
   const std::uint64_t own =
@@ -125,14 +146,16 @@ void run(const std::vector<std::string>& words) {
   MPI_Comm_size(MPI_COMM_WORLD, &world);
   keep_one_core(rank, world);
   const FashionMnist data(words[0], "t10k");  // This split is quicker to read.
+  const int width = std::stoi(words[2]);
   std::list<Contender> contenders;
   for (std::size_t i = 4; i < words.size(); ++i)
-    contenders.emplace_back(words[i], make_model(words[1], std::stoi(words[2])));
+    contenders.emplace_back(words[i], make_model(words[1], width));
 
   std::istringstream sizes(words[3]);
   std::string size;
   for (int step = 0; std::getline(sizes, size, ','); ++step) {
-    const Batch batch = data.draw(std::stoi(size), step * world + rank);
+    const int seed = step * world + rank;
+    const Batch batch = words[1] == "lstm" ? draw_words(std::stoi(size), width, seed) : data.draw(std::stoi(size), seed);
     for (Contender& contender : contenders) {
       MPI_Barrier(MPI_COMM_WORLD);
       const double start = MPI_Wtime();
@@ -142,12 +165,24 @@ void run(const std::vector<std::string>& words) {
       if (rank != 0 || step == 0) continue;
       std::cout << "step " << contender.name() << ' ' << size << ' ' << milliseconds << ' ' << share
                 << '\n';
+      if (const LanguageModel* const model = contender.language_model())
+        std::cout << "head " << contender.name() << ' ' << model->posted_share() << '\n';
     }
   }
+  if (rank == 0 && contenders.size() == 1) print_peak(contenders.front());
   for (const Contender& contender : contenders) print_weights(contender, rank, world);
 }
 
 }  // namespace
+
+// NOLINTNEXTLINE(readability-identifier-naming): MPI's profiling interface lets a program wrap it
+extern "C" int MPI_Isend(const void* buf, int count, MPI_Datatype datatype, int dest, int tag,
+                         MPI_Comm comm, MPI_Request* request) {
+  int size = 0;
+  MPI_Type_size(datatype, &size);
+  posted_bytes() += std::int64_t{count} * size;
+  return PMPI_Isend(buf, count, datatype, dest, tag, comm, request);
+}
 
 int main(int argc, char** argv) {
   int provided = 0;

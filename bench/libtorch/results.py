@@ -16,6 +16,10 @@ CONTENDERS = {
     "hhuff": "`hhuff`",
     DGC: f"`{DGC}`",
 }
+HEAD = (
+    "## The LSTM's head",
+    "This share of its bytes has been passed to MPI when the recurrent pass ends, under `none`.",
+)
 _LOSSLESS = ("flat", "buckets", "none", "hhuff")
 
 
@@ -27,12 +31,19 @@ class Row:
     gradient_bytes: int
     milliseconds: dict[str, list[float]]  #: of each contender's steps
     shares: dict[str, list[float]]  #: of the bytes of an uncompressed all-reduce
+    head: list[float]  #: the LSTM's bytes that were sent in time, over those of its head
 
     def median(self, name: str) -> float:
         return statistics.median(self.milliseconds[name])
 
     def speed_up(self, name: str) -> float:
         return self.median("flat") / self.median(name)
+
+
+def figures(output: str, kind: str, name: str, column: int) -> list[float]:
+    """Return a column of a contender's lines of one kind."""
+    lines = map(str.split, output.splitlines())
+    return [float(words[column]) for words in lines if words[:2] == [kind, name]]
 
 
 def parse(output: str, model: str, link: str) -> list[Row]:
@@ -50,8 +61,9 @@ def parse(output: str, model: str, link: str) -> list[Row]:
         if name in _LOSSLESS and hashes[name] != hashes["flat"]:
             raise RuntimeError(f"{model}, {link}: the weights under {name} are not plain MPI's")
     rows: dict[str, Row] = {}
+    head = figures(output, "head", "none", 2)
     for _, name, batch, time, share in (words for words in lines if words[:1] == ["step"]):
-        row = rows.setdefault(batch, Row(model, link, int(batch), gradient_bytes, {}, {}))
+        row = rows.setdefault(batch, Row(model, link, int(batch), gradient_bytes, {}, {}, head))
         row.milliseconds.setdefault(name, []).append(float(time))
         row.shares.setdefault(name, []).append(float(share))
     return list(rows.values())
@@ -73,6 +85,7 @@ def tables(rows: Sequence[Row]) -> list[str]:
         times.append([*case, *medians, str(len(row.milliseconds["flat"])), f"{_spread(row):.0%}"])
         sent = [f"{statistics.mean(row.shares[name]):.2%}" for name in ("none", "hhuff", DGC)]
         shares.append([*case, f"{row.gradient_bytes / 1e6:.1f}", *sent])
+    heads = [[row.link, f"{min(1, statistics.median(row.head)):.2f}"] for row in rows if row.head]
     return [
         "## Speed-up",
         "The baseline is `MPI_Allreduce` of one buffer after the backward pass.",
@@ -83,4 +96,5 @@ def tables(rows: Sequence[Row]) -> list[str]:
         "## Bytes sent",
         "These are shares of an uncompressed all-reduce.",
         markdown_table([*heading, "Gradient, MB", "`none`", "`hhuff`", CONTENDERS[DGC]], shares),
+        *([*HEAD, markdown_table(["Link", "Share"], heads)] if heads else []),
     ]

@@ -46,9 +46,18 @@ def test_a_job_with_wrong_weights_is_refused(hashes, message):
         results.parse(output_of(**hashes), "VGG16", "One node")
 
 
-@pytest.mark.exhaustive
-@pytest.mark.timeout(1200)  # The compiler takes a minute or two of CPU time.
-def test_narrow_models_give_a_report_and_a_chart(tmp_path):
+def test_the_heads_share_is_the_median_under_none_and_at_most_one():
+    def report(*shares):
+        lines = [output_of(), "head hhuff 0.1", *(f"head none {share}" for share in shares)]
+        return "\n".join(results.tables(results.parse("\n".join(lines), "LSTM", "One node")))
+
+    assert report(0, 0.5, 0.6).endswith("| One node | 0.50 |")
+    assert report(1.2).endswith("| One node | 1.00 |")
+    assert "head" not in report()
+
+
+@pytest.fixture
+def _links():
     pytest.importorskip("torch")
     needs_program("mpiexec")
     if not (ROOT / "build/release/libgradwire_mpi.a").exists():
@@ -57,6 +66,12 @@ def test_narrow_models_give_a_report_and_a_chart(tmp_path):
         pytest.skip("needs the data set Fashion-MNIST")
     if os.geteuid() or subprocess.run(["unshare", "--net", "true"], check=False).returncode:
         pytest.skip("needs root and network namespaces")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)  # The compiler takes a minute or two of CPU time.
+@pytest.mark.usefixtures("_links")
+def test_narrow_models_give_a_report_and_a_chart(tmp_path):
     command = [sys.executable, "-m", "bench.libtorch", "--width=8", "--steps=1"]
     command += [f"--output={tmp_path}/steps.md", "--links", "1gbit+10ms", "node"]
     subprocess.run(command, cwd=ROOT, check=True)
@@ -67,7 +82,21 @@ def test_narrow_models_give_a_report_and_a_chart(tmp_path):
         ["VGG16", "One node", "32"],
         ["GELU perceptron", "One node", "32"],
         ["GELU perceptron", "One node", "128"],
+        ["LSTM", "One node", "32"],
     ]
     for none, hhuff, dgc in ([float(cell[:-1]) for cell in row[4:]] for row in rows):
         assert dgc < 10 < hhuff < 90 < 100 <= none < 101
     assert (tmp_path / "steps.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+@pytest.mark.usefixtures("_links")
+@pytest.mark.parametrize(("flags", "title"), [([], "LSTM's head"), (["--memory"], "Peak memory")])
+def test_a_build_is_compared_with_another(tmp_path, flags, title):
+    command = [sys.executable, "-m", "bench.libtorch.compare", "build/release", "--width=8", *flags]
+    command += ["--steps=1", "--jobs=1", "--models=lstm", "--links=1gbit"]
+    subprocess.run([*command, f"--output={tmp_path}/two.md"], cwd=ROOT, check=True)
+    report = (tmp_path / "two.md").read_text()
+    assert title in report
+    assert report.count("| LSTM |") == 2
