@@ -4,6 +4,8 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <filesystem>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <ranges>
@@ -68,7 +70,18 @@ struct SeenGradient {
   bool has_moved = false;  ///< The weights have changed since the last step of the averager.
 };
 
+/// A number that all ranks must share, such as a learning rate.
+struct SharedOption {
+  std::string name;  ///< Errors use it.
+  double value = 0;  ///< Whole numbers must be equal, and others equal within rounding.
+};
+
 // NOLINTEND(readability-redundant-member-init)
+
+/// Fills `values` with a trained parameter's weights number `first`, `first + stride` and so on, in
+/// memory order. It returns the dtype in which they are stored, which tells how they are rounded.
+using WeightReader = std::function<DType(std::size_t parameter, std::size_t first,
+                                         std::size_t stride, std::span<double> values)>;
 
 using OptimizerSettings = std::variant<SgdSettings, AdamSettings, OtherOptimizer>;
 
@@ -104,9 +117,10 @@ class FlatBuffer {
 /// Parameters are numbered as they were given. Their gradients lie in one buffer of the caller. If
 /// all have one dtype, they lie densely in that order; otherwise `offset` tells where.
 ///
-/// The constructor, a step, `resync` and `load` are collective, and all ranks throw the same Error.
-/// After a step has thrown, skip the optimizer and go on with the next batch, unless the kind is
-/// `transport`: then the ranks disagree or the connection is lost.
+/// The constructor, a step and the calls that say so are collective. They use a communicator of
+/// their own and the limit of `set_timeout`, and all ranks throw the same Error, also if they make
+/// different calls. After a step has thrown, skip the optimizer and go on with the next batch,
+/// unless the kind is `transport`: then the ranks disagree or the connection is lost.
 ///
 /// Use an averager from one thread at a time, except for `ready`. It may outlive MPI_Finalize.
 class GradientAverager {
@@ -138,12 +152,17 @@ class GradientAverager {
   AdamSettings adam(std::size_t parameter) const;
 
   /// Takes a whole step: it replaces this rank's gradients by the mean over all ranks.
-  void average(FlatBuffer gradients);
+  ///
+  /// With `samples`, each rank's gradients are the mean over so many samples, and the result is the
+  /// mean over the samples of all ranks. All ranks of a step give a number, or none does. A rank
+  /// with 0 has used no parameter, and its values are ignored. The numbers are exchanged first,
+  /// which after `begin` overlaps with the backward pass.
+  void average(FlatBuffer gradients, std::optional<std::uint64_t> samples = {});
 
   /// Begins a step that overlaps with the backward pass. Until `finish`, a thread of the averager
   /// calls MPI, so the caller may do that only under MPI_THREAD_MULTIPLE. Below
   /// MPI_THREAD_SERIALIZED there is no such thread, and `finish` does all the work.
-  void begin(FlatBuffer gradients);
+  void begin(FlatBuffer gradients, std::optional<std::uint64_t> samples = {});
   /// Hands over one parameter's part of the buffer until `finish`. Any thread may call it. With
   /// `is_used` false, the values count only if another rank has used the parameter.
   void ready(std::size_t parameter, bool is_used = true);
@@ -154,6 +173,45 @@ class GradientAverager {
   /// Tells whether any rank has used the parameter in the last step. If none has, its part of the
   /// buffer means nothing, and a lossy method has left its state unchanged.
   bool is_used(std::size_t parameter) const;
+
+  /// Collective. Returns the mean of the ranks' values, weighted by their samples, with the same
+  /// bits on all ranks. It is 0 if there are no samples.
+  double mean(double value, std::uint64_t samples = 1);
+  /// Collective, for a rank whose data has ended. Until all ranks have called it, this rank takes
+  /// part in their steps, `mean` and `resync` without samples, and uses `gradients` as its buffer.
+  /// If any rank has missed a step, it returns a rank that has not, from which the caller must then
+  /// broadcast the weights, the buffers and the optimizer.
+  [[nodiscard]] std::optional<int> join(FlatBuffer gradients);
+
+  // These keep the replicas equal. "Rank 0" is the first rank that has not joined.
+
+  /// Collective. Gives all ranks the root's contents of these parts, such as the initial weights.
+  /// The ranks compare `name` and the sizes first.
+  void broadcast(std::string_view name, std::span<const FlatBuffer> parts, int root = 0);
+  void broadcast(std::string_view name, FlatBuffer data, int root = 0) {
+    broadcast(name, std::span(&data, 1), root);
+  }
+  /// Collective. Returns the root's `bytes`, whose size the other ranks need not know.
+  std::vector<std::uint8_t> broadcast_bytes(std::string_view name, std::vector<std::uint8_t> bytes,
+                                            int root = 0);
+  /// Collective. Runs `work`, which must not communicate. All ranks throw if it throws on any, or
+  /// if the texts that it returns differ. The error then quotes the first line that does.
+  void agree(std::string_view name, const std::function<std::string()>& work);
+
+  /// Every later step compares these, and throws Error(transport) with the name of one that differs.
+  /// Call it between steps.
+  void set_options(std::vector<SharedOption> options);
+  /// Call it before each step, with the weights laid out like the gradients. Now and then it takes
+  /// a sample, and the step throws Error(transport) with the name of a tensor that differs by more
+  /// than rounding. The drift that "sgc" allows is no difference.
+  void note_weights(FlatBuffer weights);
+  void note_weights(const WeightReader& read);
+  /// Call it before `finish` or `average`, with this rank's buffers, such as the statistics of batch
+  /// normalization. Their memory must last until the step has ended. Rank 0 sends those that have
+  /// changed since the last step, beside the last gradients. Sizes may change and differ.
+  void note_buffers(std::vector<std::span<const std::uint8_t>> buffers);
+  /// Returns a buffer as rank 0 had it in the last successful step that was given buffers.
+  std::span<const std::uint8_t> buffer(std::size_t index) const;
 
   // A lossy method keeps parts of each gradient for later steps, so it must hear what the loop does
   // with them. All ranks make these calls alike, between steps. They do not communicate, and
@@ -168,8 +226,8 @@ class GradientAverager {
   /// Takes the last step back, for a loop that skips its batch.
   void discard();
 
-  /// Under "sgc" the ranks' weights drift apart. Call this after every optimizer step, with the
-  /// weights laid out like the gradients, and it averages them when that is due.
+  /// Collective. Under "sgc" the ranks' weights drift apart. Call this after every optimizer step,
+  /// with the weights laid out like the gradients, and it averages them when that is due.
   void resync(FlatBuffer weights);
   /// Tells whether `resync` would do anything, for a caller that must first gather its weights.
   bool needs_resync() const noexcept;
@@ -180,10 +238,24 @@ class GradientAverager {
 
   /// Returns this rank's error-feedback state, between steps. Every rank saves its own.
   std::vector<std::uint8_t> save() const;
-  /// Takes what this rank has saved; after an error nothing has changed. A lossy state needs the
-  /// same spec, parameters and number of ranks. With `group`, `saved` comes from LossyState::save
-  /// in a program that had one bucket of all parameters with that group.
+  /// Collective. Takes what this rank has saved; after an error nothing has changed. All states
+  /// must be of one step. A lossy state needs the same spec, parameters and number of ranks. With
+  /// `group`, `saved` comes from LossyState::save in a program that had one bucket of all
+  /// parameters with that group.
   void load(std::span<const std::uint8_t> saved, const std::optional<LocalGroup>& group = {});
+
+  /// Collective. Takes the states of all ranks of a job of any size, in their order, and keeps the
+  /// mean of their residuals.
+  void load_all(std::span<const std::vector<std::uint8_t>> saved);
+
+  /// Collective. Saves every rank's state and rank 0's `model`, such as its weights and optimizer,
+  /// in a folder that all ranks share. The folder's previous checkpoint stays valid until the new
+  /// one is complete. `left` is that of `save_seen`.
+  void save_checkpoint(const std::filesystem::path& folder, std::span<const std::uint8_t> model,
+                       std::span<const SeenGradient> left = {});
+  /// Collective. Resumes from that folder on any number of ranks, and returns `model` on all of
+  /// them. It returns nothing if the folder is missing or has no checkpoint.
+  std::optional<std::vector<std::uint8_t>> load_checkpoint(const std::filesystem::path& folder);
 
   // A class such as DataParallel uses these to find out by itself what the loop does.
 
