@@ -96,6 +96,8 @@ if(TARGET gradwire_mpi)
     RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT library)
   install(FILES include/gradwire/mpi.h include/gradwire/averager.h include/gradwire/libtorch.h
           DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)
+  install(DIRECTORY include/gradwire/libtorch DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire
+          COMPONENT library)
   install(EXPORT gradwireMpiTargets NAMESPACE gradwire:: DESTINATION ${gradwire_package_dir}
           COMPONENT library)
 endif()

@@ -108,7 +108,8 @@ def cached_findings(files: list[Path]) -> str:
 
 def unit_of(path: Path) -> tuple[str, ...]:
     parts = path.parent.relative_to(ROOT).parts
-    if path.name == "libtorch.h":  # LibTorch is slow to parse, so this joins its tests.
+    if path.name == "libtorch.h" or parts == ("include", "gradwire", "libtorch"):
+        # LibTorch is slow to parse, so these join their tests.
         return ("tests", "libtorch")
     if path.name.endswith(CHECKED_ALONE):
         return (*parts, path.name)

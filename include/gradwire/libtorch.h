@@ -8,646 +8,289 @@
 // LibTorch and the target gradwire::mpi. See docs/guide/cpp.md.
 #pragma once
 
-#include <algorithm>
 #include <exception>
-#include <functional>
-#include <map>
-#include <mutex>
-#include <numeric>
-#include <set>
-#include <thread>
-#include <typeinfo>
-#include <utility>
 
-#include <c10/core/StreamGuard.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
-#include <c10/util/ScopeExit.h>
-#include <torch/csrc/autograd/graph_task.h>
-#include <torch/nn/module.h>
-#include <torch/optim.h>
-
-#include "gradwire/averager.h"
+#include "gradwire/libtorch/optimizers.h"
+#include "gradwire/libtorch/passes.h"
+#include "gradwire/libtorch/replica.h"
 
 namespace gradwire::mpi {
 
-/// Does for LibTorch what DistributedDataParallel does for PyTorch, with compression. All ranks
-/// make the same calls. The optimizer and the communicator must outlive the last of them, but the
-/// object itself may outlive MPI_Finalize.
+/// Does for LibTorch what DistributedDataParallel does for PyTorch, with compression. After `step`,
+/// all ranks have the same weights and buffers, or all throw the same Error. Ranks whose program
+/// changes their options or weights differently get an Error(transport) that names the difference.
+///
+/// All ranks make the same calls. The optimizers must outlive the last of them, but the object
+/// itself may outlive MPI_Finalize.
 class DataParallel {
  public:
-  /// Gives all ranks the parameters and buffers of rank 0. Make it once the model has its final
-  /// dtypes and frozen weights. All ranks throw the same Error if their models or specs differ.
-  DataParallel(torch::nn::Module& model, torch::optim::Optimizer& optimizer, MPI_Comm comm,
-               std::string_view spec = "lossless")
-      : model_(&model),
-        optimizer_(&optimizer),
-        comm_(comm),
-        parameters_(parameters_of(model)),
-        averager_(comm, spec, describe(parameters_, model)) {
-    MPI_Comm_rank(comm, &rank_);
-    for (const Parameter& parameter : parameters_) broadcast(parameter.weight);
-    broadcast_buffers();
-    gradients_ = allocate_buffer();
-    // This stays the description of any parameter that the given optimizer does not have.
-    averager_.set_optimizer(OtherOptimizer{.name = "another optimizer"});
-    for (std::size_t i = 0; i < parameters_.size(); ++i) {
-      Parameter& parameter = parameters_[i];
-      numbers_.emplace(parameter.weight.unsafeGetTensorImpl(), i);
-      if (!parameter.is_trained) continue;
-      parameter.hook = parameter.weight.register_hook([this, i](const torch::Tensor& gradient) {
-        if (gradient.defined()) arrive(i);
-      });
-    }
+  using LossClosure = torch::optim::Optimizer::LossClosure;
+
+  /// Averages the gradients of all tensors in these parts, as in `{encoder, script, scale, adam}`.
+  /// It gives all ranks the weights, buffers and optimizers of rank 0. Make it once they have their
+  /// final dtypes and frozen weights. All ranks throw the same Error if their parts or specs
+  /// differ.
+  ///
+  /// With several modules, names begin with "0.", "1." and so on. Tensors outside the modules are
+  /// called "tensor0", "tensor1" and so on.
+  DataParallel(const std::vector<Part>& parts, MPI_Comm comm, std::string_view spec = "lossless")
+      : model_(parts),
+        averager_(comm, spec, model_.describe()),
+        replica_(model_, averager_, rank_in(comm)),
+        optimizers_(model_, averager_),
+        means_(model_, averager_),
+        passes_(model_, averager_, means_) {
+    replica_.broadcast(0);
     show_warnings();
   }
 
-  ~DataParallel() {
-    for (const Parameter& parameter : parameters_)
-      if (parameter.is_trained) parameter.weight.remove_hook(parameter.hook);
-  }
+  DataParallel(torch::nn::Module& model, torch::optim::Optimizer& optimizer, MPI_Comm comm,
+               std::string_view spec = "lossless")
+      : DataParallel({model, optimizer}, comm, spec) {}
+
+  ~DataParallel() = default;
   DataParallel(const DataParallel&) = delete;
   DataParallel& operator=(const DataParallel&) = delete;
   DataParallel(DataParallel&&) = delete;
   DataParallel& operator=(DataParallel&&) = delete;
 
   /// Runs the backward pass while it exchanges the gradients. Each `.grad()` is then the mean over
-  /// all ranks, including what earlier passes of either kind have accumulated. The next call reuses
-  /// the memory of those means. A batch that the loop clears without `step` leaves no trace.
+  /// all ranks, including what earlier passes of either kind have accumulated, and the buffers are
+  /// those of rank 0. The next call reuses the memory of those means. A batch that the loop clears
+  /// without `step` leaves no trace.
   ///
   /// If any rank's pass throws, or a lossy method meets a NaN, all ranks clear their gradients and
   /// throw the same Error. They can go on with the next batch, unless its kind is `transport`. A
   /// rank whose forward pass has failed joins them by passing an undefined tensor.
-  void backward(const torch::Tensor& loss) {
-    describe_optimizer();
-    look();
-    averager_.begin({gradients_.data_ptr(), averager_.bytes()});
-    try {
-      run_pass(loss);
-    } catch (const c10::Error& error) {
-      fail(error.what_without_backtrace());
-    } catch (const std::exception& error) {
-      fail(error.what());
-    } catch (...) {
-      fail("the backward pass has thrown an unknown exception");
-    }
-    finish({});
-    deliver_means();
+  void backward(const torch::Tensor& loss, const BackwardOptions& options = {}) {
+    exchange(options, [&] {
+      TORCH_CHECK(loss.defined() || options.samples == std::uint64_t{0}, "the loss is undefined");
+      passes_.run(loss, options);
+    });
   }
 
-  /// Takes the optimizer's step, with the momentum that a lossy method needs. The optimizer's own
-  /// parameter groups stay unchanged. A closure must call `backward`. The optimizer gets the mean
-  /// of the losses that it returns, so that a line search takes the same course on all ranks.
-  torch::Tensor step(const torch::optim::Optimizer::LossClosure& closure = nullptr) {
-    torch::Tensor loss;
-    if (!closure) warn_of_local_gradients();
-    const auto evaluate = [&] {
-      if (closure) loss = mean_loss(closure);
-      note_applied();
-      return loss;
-    };
-    if (averager_.is_lossy() && is_adaptable()) {
-      evaluate();
-      step_adapted();
-    } else if (closure) {
-      loss = optimizer_->step(evaluate);
-    } else {
-      evaluate();
-      loss = optimizer_->step();
-    }
-    if (averager_.needs_resync()) resync();
-    show_warnings();
-    return loss;
+  /// Steps all optimizers, with the momentum that a lossy method needs. Their own parameter groups
+  /// stay unchanged. It first averages the gradients of plain passes and those that the program has
+  /// written, and then throws as `backward` does. A mean that is edited in place, as in clipping,
+  /// must be edited alike on all ranks.
+  ///
+  /// With a closure, the optimizer gets the mean of the losses that it returns, so that a line
+  /// search takes the same course on all ranks. Several optimizers share one call of it.
+  torch::Tensor step(const LossClosure& closure = nullptr) {
+    return step_some(model_.optimizers(), closure);
+  }
+
+  /// Steps one of the optimizers.
+  torch::Tensor step(torch::optim::Optimizer& optimizer, const LossClosure& closure = nullptr) {
+    const auto found = std::ranges::find(model_.optimizers(), &optimizer);
+    if (found == model_.optimizers().end())
+      throw Error(ErrorKind::invalid_argument, "step: DataParallel was not given this optimizer");
+    return step_some({found, 1}, closure);
   }
 
   /// Skips the batch: it clears the gradients, and takes their passes back out of a lossy method.
   void discard() {
     averager_.discard();
-    for (Parameter& parameter : parameters_) parameter.weight.mutable_grad() = torch::Tensor();
-    passes_ = 0;
+    passes_.clear_gradients();
   }
 
   /// Tells a lossy method by what the loss is multiplied, as GradientAverager::set_loss_scale does.
   void set_loss_scale(std::optional<double> scale) { averager_.set_loss_scale(scale); }
 
-  /// Gives all ranks the buffers of rank 0 again, such as the running statistics of batch
-  /// normalization. Call it before you evaluate the model, which must still exist.
-  void broadcast_buffers() {
-    for (const torch::Tensor& buffer : model_->buffers()) broadcast(buffer);
+  /// Returns the mean of the ranks' values, weighted by their samples, such as a scheduler's
+  /// metric.
+  double mean(double value, std::uint64_t samples = 1) { return averager_.mean(value, samples); }
+
+  /// Every rank calls this when its data has ended, and waits in it for the others. If any has
+  /// missed a step, all then have the weights, buffers and optimizers of one that has not, and no
+  /// gradients.
+  void join() {
+    optimizers_.describe();
+    means_.look();
+    if (const std::optional<int> root = averager_.join(passes_.buffer())) {
+      replica_.broadcast(*root);
+      restart();
+    }
+    steps_ = 0;
+    show_warnings();
   }
 
-  /// Returns this rank's error-feedback state. Every rank saves its own, after `step`, beside the
-  /// model and the optimizer.
-  std::vector<std::uint8_t> save() const { return averager_.save_seen(left().gradients); }
+  /// Gives all ranks the buffers of rank 0 between steps, and follows any that were registered
+  /// since the start. The modules must still exist.
+  void broadcast_buffers() {
+    model_.find_buffers();
+    replica_.broadcast_buffers();
+  }
+
+  /// Saves the weights, buffers, optimizers, residuals and the loop's `step` in a folder that all
+  /// ranks share. Its previous checkpoint stays valid until this one is complete.
+  void save_checkpoint(const std::filesystem::path& folder, std::uint64_t step = 0) {
+    replica_.save(folder, step, means_.left().gradients);
+  }
+
+  /// Resumes from such a folder on any number of ranks, and returns its `step`. It returns nothing
+  /// if the folder has no checkpoint.
+  std::optional<std::uint64_t> load_checkpoint(const std::filesystem::path& folder) {
+    const std::optional<std::uint64_t> step = replica_.load(folder);
+    if (step) restart();
+    show_warnings();
+    return step;
+  }
+
+  /// Returns only this rank's error-feedback state, for a program with checkpoints of its own.
+  /// Every rank saves its own, after `step`.
+  std::vector<std::uint8_t> save() const { return averager_.save_seen(means_.left().gradients); }
   /// Takes what this rank has saved, as GradientAverager::load does.
   void load(std::span<const std::uint8_t> saved) {
     averager_.load(saved);
+    optimizers_.forget_steps();
+    passes_.renew_hooks();
     show_warnings();
   }
+
   AveragerStats stats() const noexcept { return averager_.stats(); }
 
  private:
-  struct Parameter {
-    std::string name;
-    torch::Tensor weight;
-    bool is_trained = false;
-    /// These are the weight's at the start. They describe its place in the buffer.
-    c10::ScalarType dtype = torch::kFloat;
-    std::vector<std::int64_t> sizes, strides;
-    unsigned hook = 0;
+  using Chosen = std::span<torch::optim::Optimizer* const>;
 
-    bool is_touched = false;  ///< A pass has reached it since the last exchange.
-    bool is_sent = false;     ///< This step's gradient is in the buffer.
-    torch::Tensor unused;     ///< This gradient is put back if no rank uses the parameter.
-    torch::Tensor sample;     ///< These are some of its weights at the time of the last exchange.
-  };
-
-  /// A gradient that autograd is about to accumulate.
-  struct Arrival {
-    std::size_t parameter;
-    c10::Stream stream;
-  };
-
-  // --- the model --------------------------------------------------------------------------------
-
-  /// Tied weights appear once, under their first name.
-  static std::vector<Parameter> parameters_of(const torch::nn::Module& model) {
-    std::vector<Parameter> parameters;
-    std::set<const void*> seen;
-    for (const auto& item : model.named_parameters()) {
-      const torch::Tensor& weight = item.value();
-      if (!weight.defined() || !seen.insert(weight.unsafeGetTensorImpl()).second) continue;
-      Parameter& parameter = parameters.emplace_back();
-      parameter.name = item.key();
-      parameter.weight = weight;
-      parameter.is_trained = weight.requires_grad();
-      parameter.dtype = weight.scalar_type();
-      parameter.sizes = weight.sizes().vec();
-      // Autograd gives a gradient its weight's strides, unless the weight has gaps or overlaps.
-      parameter.strides = torch::empty_like(weight, torch::kMeta).strides().vec();
-    }
-    return parameters;
+  static int rank_in(MPI_Comm comm) {
+    int rank = 0;
+    MPI_Comm_rank(comm, &rank);
+    return rank;
   }
 
-  static bool has_changed(const Parameter& parameter) {
-    const torch::Tensor& weight = parameter.weight;
-    return weight.scalar_type() != parameter.dtype || weight.sizes() != parameter.sizes;
+  /// The model has been replaced, so nothing is left of the last steps.
+  void restart() {
+    passes_.clear_gradients();
+    passes_.renew_hooks();
+    optimizers_.forget_steps();
+    served_.clear();
+    has_exchanged_ = false;
   }
 
-  static DType dtype_of(c10::ScalarType type) {
-    if (type == torch::kFloat) return DType::f32;
-    if (type == torch::kBFloat16) return DType::bf16;
-    if (type == torch::kHalf) return DType::f16;
-    if (type == torch::kDouble) return DType::f64;
-    return c10::isComplexType(type) ? DType::c64 : DType::u8;
+  void prepare() {
+    std::vector<SharedOption> options = optimizers_.options();
+    // Otherwise an exchange in one rank's `step` would pair with the others' next `backward`.
+    options.insert(options.begin(),
+                   {.name = "the number of calls of step", .value = static_cast<double>(steps_)});
+    averager_.set_options(std::move(options));
+    optimizers_.describe();
+    means_.look();
+    model_.check_unchanged();
+    optimizers_.check_no_own_step();
+    passes_.renew_hooks();
+    replica_.offer_weights();
   }
 
-  static std::vector<std::uint64_t> shape_in_memory(const Parameter& parameter) {
-    std::vector<std::size_t> axes(parameter.sizes.size());
-    std::iota(axes.begin(), axes.end(), 0);
-    if (!parameter.weight.is_contiguous())
-      std::ranges::stable_sort(axes, std::greater(), [&](auto i) { return parameter.strides[i]; });
-    std::vector<std::uint64_t> shape(axes.size());
-    std::ranges::transform(axes, shape.begin(), [&](auto i) { return parameter.sizes[i]; });
-    return shape;
-  }
-
-  /// The parameters come first. The other entries only make the ranks compare what they name.
-  static std::vector<ParameterInfo> describe(const std::vector<Parameter>& parameters,
-                                             const torch::nn::Module& model) {
-    std::vector<ParameterInfo> infos;
-    std::vector<ParameterInfo> others;
-    const auto compare = [&](const std::string& label, const torch::Tensor& tensor) {
-      others.push_back({
-          .name = c10::str(label, " in ", tensor.scalar_type()),
-          .shape = {tensor.sizes().begin(), tensor.sizes().end()},
-          .dtype = dtype_of(tensor.scalar_type()),
-          .is_trained = false,
-      });
-    };
-    for (const Parameter& parameter : parameters) {
-      infos.push_back({
-          .name = parameter.name,
-          .shape = shape_in_memory(parameter),
-          .dtype = dtype_of(parameter.dtype),
-          .is_trained = parameter.is_trained,
-      });
-      const torch::Tensor& weight = parameter.weight;
-      if (!weight.is_contiguous() || !weight.is_floating_point())
-        compare(c10::str(parameter.name, " with strides ", weight.strides()), weight);
-    }
-    for (const auto& item : model.named_buffers())
-      if (item.value().defined()) compare(item.key(), item.value());
-    infos.insert(infos.end(), others.begin(), others.end());
-    return infos;
-  }
-
-  void broadcast(const torch::Tensor& tensor) const {
-    if (!tensor.defined()) return;
-    constexpr std::size_t kLargestMessage = std::size_t{1} << 30U;
-    const torch::NoGradGuard no_grad;
-    const torch::Tensor host = tensor.to(torch::kCPU).contiguous();
-    for (std::size_t at = 0; at < host.nbytes(); at += kLargestMessage) {
-      const auto count = static_cast<int>(std::min(kLargestMessage, host.nbytes() - at));
-      if (MPI_Bcast(static_cast<char*>(host.data_ptr()) + at, count, MPI_BYTE, 0, comm_) != 0)
-        throw Error(ErrorKind::transport, "DataParallel: MPI_Bcast failed");
-    }
-    if (rank_ != 0 && !host.is_same(tensor)) tensor.copy_(host);
-  }
-
-  torch::Tensor allocate_buffer() const {
-    const bool is_on_gpu =
-        std::ranges::any_of(parameters_, [](const Parameter& p) { return p.weight.is_cuda(); });
-    return torch::empty(static_cast<std::int64_t>(averager_.bytes()),
-                        torch::dtype(torch::kByte).pinned_memory(is_on_gpu));
-  }
-
-  /// Returns a parameter's part of a buffer. It keeps the buffer alive, but is no view of it,
-  /// because `zero_grad` refuses views.
-  torch::Tensor part_of(const torch::Tensor& buffer, std::size_t number) const {
-    const Parameter& parameter = parameters_[number];
-    return torch::from_blob(
-        static_cast<char*>(buffer.data_ptr()) + averager_.offset(number), parameter.sizes,
-        parameter.strides, [buffer](void* /*data*/) {}, torch::dtype(parameter.dtype));
-  }
-
-  void resync() {
-    const torch::NoGradGuard no_grad;
-    const torch::Tensor weights = allocate_buffer();
-    for (std::size_t i = 0; i < parameters_.size(); ++i)
-      if (parameters_[i].is_trained) part_of(weights, i).copy_(parameters_[i].weight);
-    averager_.resync({weights.data_ptr(), averager_.bytes()});
-    for (std::size_t i = 0; i < parameters_.size(); ++i) {
-      const torch::Tensor& weight = parameters_[i].weight;
-      if (weight.requires_grad()) weight.copy_(part_of(weights, i));
-    }
-  }
-
-  // --- the backward pass ------------------------------------------------------------------------
-
-  void run_pass(const torch::Tensor& loss) {
-    for (const Parameter& parameter : parameters_) {
-      const torch::Tensor& weight = parameter.weight;
-      TORCH_CHECK(parameter.is_trained || !weight.requires_grad(), parameter.name,
-                  " was frozen when DataParallel was made; make a new one");
-      TORCH_CHECK(!has_changed(parameter), parameter.name,
-                  " has changed its dtype or shape; make a new DataParallel");
-    }
-    TORCH_CHECK(loss.defined(), "the loss is undefined");
-    is_in_pass_ = true;
-    loss.backward();
-    for (const auto& [thread, arrival] : arrivals_) send(arrival);
-    for (std::size_t i = 0; i < parameters_.size(); ++i)
-      if (parameters_[i].is_trained && !parameters_[i].is_sent) send(i);
-  }
-
-  /// A hook runs before autograd accumulates, and before the hooks that were registered later. So
-  /// each one sends the gradient whose hook ran last on the same thread, which is complete by now.
-  void arrive(std::size_t number) {
-    const std::scoped_lock lock(mutex_);
-    Parameter& parameter = parameters_[number];
-    parameter.is_touched = true;
-    if (!is_in_pass_) {
-      const int pass = torch::autograd::get_current_graph_task_id();
-      if (std::exchange(looked_in_, pass) != pass) look();
-      return;
-    }
-    TORCH_CHECK(!parameter.is_sent, parameter.name,
-                " has got a second gradient in one pass, as from a nested call of backward()");
-    const torch::Device device = parameter.weight.device();
-    const Arrival arrival{
-        .parameter = number,
-        .stream = c10::impl::VirtualGuardImpl(device.type()).getStream(device),
-    };
-    Arrival& last = arrivals_.try_emplace(std::this_thread::get_id(), arrival).first->second;
-    if (last.parameter != number) send(std::exchange(last, arrival));
-  }
-
-  void send(const Arrival& arrival) {
-    const c10::StreamGuard on_its_stream(arrival.stream);
-    send(arrival.parameter);
-  }
-
-  void send(std::size_t number) {
-    const torch::NoGradGuard no_grad;
-    Parameter& parameter = parameters_[number];
-    if (std::exchange(parameter.is_sent, true)) return;
-    const torch::Tensor gradient = std::exchange(parameter.weight.mutable_grad(), {});
-    const torch::Tensor part = part_of(gradients_, number);
-    if (!gradient.defined()) {
-      part.zero_();
-    } else if (gradient.layout() != torch::kStrided) {
-      part.copy_(gradient.to_dense());
-    } else if (gradient.data_ptr() != part.data_ptr()) {
-      part.copy_(gradient);
-    }
-    if (gradient.defined() && !parameter.is_touched) parameter.unused = gradient.clone();
-    averager_.ready(number, gradient.defined() && parameter.is_touched);
-  }
-
-  /// The rank that has failed nests its own exception in the one that all ranks throw.
-  void fail(std::string_view reason) {
-    const std::exception_ptr cause = std::current_exception();
-    try {
-      finish(reason);
-    } catch (const Error& error) {
+  /// Takes a step of the averager, in which `hand_over` gives it the gradients.
+  void exchange(const BackwardOptions& options, const std::function<void()>& hand_over) {
+    std::exception_ptr cause;
+    std::optional<std::string> failure;
+    const auto attempt = [&](const std::function<void()>& work) {
       try {
+        return failure ? void() : work();
+      } catch (const c10::Error& error) {
+        failure = error.what_without_backtrace();
+        cause = std::current_exception();
+      } catch (const std::exception& error) {
+        failure = error.what();
+        cause = std::current_exception();
+      } catch (...) {
+        failure = "the backward pass has thrown an unknown exception";
+        cause = std::current_exception();
+      }
+    };
+    attempt([&] { prepare(); });
+    averager_.begin(passes_.buffer(), options.samples);
+    attempt(hand_over);
+    std::vector<detail::HostTensor> buffers;
+    attempt([&] { buffers = replica_.offer_buffers(); });
+    try {
+      averager_.finish(failure);
+    } catch (const Error& error) {
+      passes_.clear_gradients();
+      if (!cause) throw;
+      try {  // The rank that has failed nests its own exception in the one that all ranks throw.
         std::rethrow_exception(cause);
       } catch (...) {
         std::throw_with_nested(error);
       }
     }
-  }
-
-  void finish(std::optional<std::string_view> failure) {
-    {
-      const std::scoped_lock lock(mutex_);
-      is_in_pass_ = false;
-      arrivals_.clear();
-      for (Parameter& parameter : parameters_) parameter.is_touched = parameter.is_sent = false;
-    }
-    try {
-      averager_.finish(failure);
-    } catch (...) {
-      passes_ = 0;
-      for (Parameter& parameter : parameters_)
-        parameter.weight.mutable_grad() = parameter.unused = torch::Tensor();
-      throw;
-    }
-  }
-
-  void deliver_means() {
-    for (std::size_t i = 0; i < parameters_.size(); ++i) {
-      Parameter& parameter = parameters_[i];
-      if (!parameter.is_trained) continue;
-      torch::Tensor gradient = std::exchange(parameter.unused, {});
-      if (averager_.is_used(i)) gradient = part_of(gradients_, i).to(parameter.weight.device());
-      parameter.weight.mutable_grad() = gradient;
-      if (averager_.is_awaited(i)) parameter.sample = sample_of(parameter.weight).clone();
-    }
-    ++passes_;
+    passes_.deliver();
+    replica_.follow_buffers(buffers);
+    samples_ = options.samples.value_or(1);
+    has_exchanged_ = true;
+    served_.clear();
     show_warnings();
   }
 
-  // --- what the loop does with the means --------------------------------------------------------
-
-  /// The copies hold those of the values that the gradients do not have in host memory.
-  struct Seen {
-    std::vector<SeenGradient> gradients;
-    std::vector<torch::Tensor> copies;
-  };
-
-  /// LibTorch's optimizers leave a weight's version unchanged, so values are compared.
-  torch::Tensor sample_of(const torch::Tensor& weight) const {
-    const auto share = (std::int64_t{1} << 18U) / std::ssize(parameters_);
-    const std::int64_t length = std::min(weight.numel(), std::max<std::int64_t>(share, 1024));
-    const torch::Tensor values = weight.detach();
-    return values.is_non_overlapping_and_dense() ? values.as_strided({length}, {1})
-                                                 : values.flatten().narrow(0, 0, length);
+  /// Only a loop that writes gradients after `backward` pays for a further message.
+  bool needs_exchange(Chosen chosen, std::span<const std::size_t> held) {
+    passes_.renew_hooks();
+    const auto is_served = [&](const auto* optimizer) { return served_.contains(optimizer); };
+    if (!has_exchanged_ || std::ranges::any_of(chosen, is_served) || passes_.has_local_gradients())
+      return true;
+    const std::optional<std::uint64_t> hash = means_.hash_written(held);
+    if (!hash) return false;
+    const auto own = static_cast<double>(*hash >> 32U);  // The ranks' sum of these is exact.
+    return averager_.mean(own) != own;
   }
 
-  SeenGradient& see(std::size_t number, Seen& seen) const {
-    const Parameter& parameter = parameters_[number];
-    torch::Tensor gradient = parameter.weight.grad();
-    seen.gradients.push_back({.parameter = number, .exists = gradient.defined()});
-    if (!gradient.defined()) return seen.gradients.back();
-    const bool is_usable = gradient.is_cpu() && gradient.layout() == torch::kStrided &&
-                           gradient.scalar_type() == parameter.dtype &&
-                           gradient.strides() == parameter.strides;
-    if (!is_usable) {
-      const torch::NoGradGuard no_grad;
-      gradient = torch::empty_strided(parameter.sizes, parameter.strides, parameter.dtype)
-                     .copy_(gradient.to_dense());
-      seen.copies.push_back(gradient);
-    }
-    seen.gradients.back().values = {static_cast<const std::uint8_t*>(gradient.data_ptr()),
-                                    gradient.nbytes()};
-    return seen.gradients.back();
-  }
-
-  /// Returns what is left of the means that no step has taken.
-  Seen left() const {
-    Seen seen;
-    for (std::size_t i = 0; i < parameters_.size(); ++i) {
-      const Parameter& parameter = parameters_[i];
-      if (!parameter.is_trained || !averager_.is_awaited(i) || has_changed(parameter)) continue;
-      const torch::Tensor now = sample_of(parameter.weight).to(parameter.sample.device());
-      see(i, seen).has_moved = !now.equal(parameter.sample);
-    }
-    return seen;
-  }
-
-  /// It must come before a backward pass changes any gradient.
-  void look() { averager_.note_seen_left(left().gradients); }
-
-  void note_applied() {
-    Seen seen;
-    std::map<std::size_t, torch::Tensor> norms;
-    for (const std::size_t number : averager_.is_lossy() ? held() : std::vector<std::size_t>()) {
-      const torch::Tensor& gradient = parameters_[number].weight.grad();
-      // After a single pass, the values need not leave their device.
-      if (passes_ <= 1 && gradient.defined() && !gradient.is_cpu()) {
-        norms.emplace(number, gradient.detach().norm(2, {}, false, torch::kDouble));
-      } else {
-        see(number, seen);
-      }
-    }
-    for (const auto& [number, norm] : norms)
-      seen.gradients.push_back({.parameter = number, .norm = norm.item<double>()});
-    averager_.note_seen_applied(seen.gradients);
-    passes_ = 0;
-  }
-
-  // --- the optimizer ----------------------------------------------------------------------------
-
-  /// A subclass may have a step of its own.
-  bool is_adaptable() const {
-    const std::type_info& type = typeid(*optimizer_);
-    return type == typeid(torch::optim::SGD) || type == typeid(torch::optim::Adam) ||
-           type == typeid(torch::optim::AdamW);
-  }
-
-  std::optional<std::size_t> number_of(const torch::Tensor& weight) const {
-    const auto found = numbers_.find(weight.unsafeGetTensorImpl());
-    if (found == numbers_.end() || !parameters_[found->second].is_trained) return std::nullopt;
-    return found->second;
-  }
-
-  /// Returns the numbers of the optimizer's parameters, in its order.
-  std::vector<std::size_t> held() const {
-    std::vector<std::size_t> numbers;
-    for (const torch::optim::OptimizerParamGroup& group : optimizer_->param_groups())
-      for (const torch::Tensor& weight : group.params())
-        if (const auto number = weight.defined() ? number_of(weight) : std::nullopt)
-          numbers.push_back(*number);
-    return numbers;
-  }
-
-  template <typename State>
-  const State* state_of(const torch::Tensor& weight) const {
-    const auto found = optimizer_->state().find(weight.unsafeGetTensorImpl());
-    if (found == optimizer_->state().end()) return nullptr;
-    return dynamic_cast<const State*>(found->second.get());
-  }
-
-  template <typename State, typename AdamOptions>
-  AdamSettings adam_settings(const AdamOptions& options, const torch::Tensor& weight) const {
-    const auto* state = state_of<State>(weight);
-    return {
-        .beta1 = std::get<0>(options.betas()),
-        .beta2 = std::get<1>(options.betas()),
-        .steps = state == nullptr ? 0 : state->step(),
-    };
-  }
-
-  OptimizerSettings settings_of(const torch::optim::OptimizerOptions& options,
-                                const torch::Tensor& weight) const {
-    namespace optim = torch::optim;
-    std::optional<double> momentum;
-    if (const auto* sgd = dynamic_cast<const optim::SGDOptions*>(&options)) {
-      momentum = sgd->momentum();
-      if (is_adaptable()) {
-        return SgdSettings{
-            .momentum = sgd->momentum(),
-            .dampening = sgd->dampening(),
-            .nesterov = sgd->nesterov(),
-            .has_stepped = state_of<optim::SGDParamState>(weight) != nullptr,
-        };
-      }
-    } else if (const auto* adam = dynamic_cast<const optim::AdamOptions*>(&options)) {
-      momentum = std::get<0>(adam->betas());
-      if (is_adaptable()) return adam_settings<optim::AdamParamState>(*adam, weight);
-    } else if (const auto* adamw = dynamic_cast<const optim::AdamWOptions*>(&options)) {
-      momentum = std::get<0>(adamw->betas());
-      if (is_adaptable()) return adam_settings<optim::AdamWParamState>(*adamw, weight);
-    } else if (const auto* rmsprop = dynamic_cast<const optim::RMSpropOptions*>(&options)) {
-      momentum = rmsprop->momentum();
-    } else if (dynamic_cast<const optim::AdagradOptions*>(&options) != nullptr) {
-      momentum = 0;
-    }
-    return OtherOptimizer{.name = c10::demangle(typeid(*optimizer_).name()), .momentum = momentum};
-  }
-
-  /// Schedulers and checkpoints may change the optimizer at any time, so this runs in every step.
-  void describe_optimizer() {
-    if (averager_.is_lossy()) averager_.watch(held());
-    for (const torch::optim::OptimizerParamGroup& group : optimizer_->param_groups()) {
-      for (const torch::Tensor& weight : group.params()) {
-        if (!weight.defined()) continue;
-        if (weight.requires_grad() && !numbers_.contains(weight.unsafeGetTensorImpl())) {
-          warn_once(
-              "the optimizer has a tensor that is no parameter of the model, so its gradient "
-              "is not averaged. Register it in the module before you make DataParallel");
-        } else if (const auto number = number_of(weight); number && averager_.is_lossy()) {
-          averager_.set_optimizer(settings_of(group.options(), weight), number);
-        }
-      }
-    }
-  }
-
-  torch::Tensor mean_loss(const torch::optim::Optimizer::LossClosure& closure) const {
-    const torch::AutoGradMode enabled(true);
-    torch::Tensor own = closure();
+  torch::Tensor mean_loss(const torch::Tensor& own) {
     if (!own.defined()) return own;
-    const torch::Tensor mean = own.detach().to(torch::kCPU, torch::kDouble).contiguous().clone();
-    allreduce(MPI_IN_PLACE, mean.data_ptr(), mean.numel(), MPI_DOUBLE, MPI_SUM, comm_,
-              {.mean = true});
-    return mean.to(own.options());
+    const torch::Tensor all = own.detach().to(torch::kCPU, torch::kDouble).contiguous().clone();
+    for (double& value : std::span(all.data_ptr<double>(), static_cast<std::size_t>(all.numel())))
+      value = averager_.mean(value, samples_);
+    return all.to(own.options());
   }
 
-  /// A mean that already is a velocity. It is set aside while SGD applies the weight decay.
-  struct Velocity {
-    torch::Tensor weight, mean;
-    double rate;
-  };
-
-  /// LibTorch has options per group only, so each parameter gets a group for this one step.
-  void step_adapted() {
-    describe_optimizer();
-    std::vector<Velocity> velocities;
-    const auto restore_means = c10::make_scope_exit([&] {
-      for (const Velocity& velocity : velocities) velocity.weight.mutable_grad() = velocity.mean;
-    });
-    std::vector<torch::optim::OptimizerParamGroup> groups;
-    for (const torch::optim::OptimizerParamGroup& group : optimizer_->param_groups()) {
-      for (const torch::Tensor& weight : group.params()) {
-        auto& options = groups.emplace_back(std::vector{weight}, group.options().clone()).options();
-        const auto number = weight.defined() ? number_of(weight) : std::nullopt;
-        if (number && weight.grad().defined()) adapt(options, *number, velocities);
+  torch::Tensor step_some(Chosen chosen, const LossClosure& closure) {
+    const std::vector<std::size_t> held = model_.held_by(chosen);
+    const auto evaluate = [&] {
+      torch::Tensor loss;
+      if (closure) {
+        const torch::AutoGradMode enabled(true);
+        loss = closure();
       }
-    }
-    for (const Velocity& velocity : velocities) {
-      velocity.weight.mutable_grad() =
-          torch::zeros({}, velocity.mean.options()).expand_as(velocity.mean);
-    }
-    optimizer_->param_groups().swap(groups);
-    const auto restore_groups =
-        c10::make_scope_exit([&] { optimizer_->param_groups().swap(groups); });
-    optimizer_->step();
-    const torch::NoGradGuard no_grad;
-    for (const auto& [weight, mean, rate] : velocities) weight.data().sub_(mean, rate);
-  }
-
-  void adapt(torch::optim::OptimizerOptions& options, std::size_t number,
-             std::vector<Velocity>& velocities) const {
-    if (auto* sgd = dynamic_cast<torch::optim::SGDOptions*>(&options)) {
-      const SgdSettings settings = averager_.sgd(number);
-      if (!settings.mean_is_velocity) {
-        sgd->momentum(settings.momentum).dampening(settings.dampening).nesterov(settings.nesterov);
-        return;
-      }
-      // The weight decay keeps SGD's own settings, which do not dampen the first step.
-      double weight_of_mean = 1 - settings.dampening;
-      if (!settings.has_stepped && sgd->dampening() != 1) weight_of_mean /= 1 - sgd->dampening();
-      const torch::Tensor& weight = parameters_[number].weight;
-      velocities.push_back(
-          {.weight = weight, .mean = weight.grad(), .rate = sgd->lr() * weight_of_mean});
-      return;
-    }
-    const AdamSettings settings = averager_.adam(number);
-    const std::tuple betas(settings.beta1, settings.beta2);
-    if (auto* adam = dynamic_cast<torch::optim::AdamOptions*>(&options)) adam->betas(betas);
-    if (auto* adamw = dynamic_cast<torch::optim::AdamWOptions*>(&options)) adamw->betas(betas);
-  }
-
-  // --- warnings ---------------------------------------------------------------------------------
-
-  void warn_once(const std::string& text, bool on_any_rank = false) {
-    if ((rank_ != 0 && !on_any_rank) || !warned_.insert(text).second) return;
-    TORCH_WARN("gradwire: ", text);
-  }
-
-  /// Only this rank may know of them, so it can neither exchange them nor throw.
-  void warn_of_local_gradients() {
-    const auto is_local = [](const Parameter& p) {
-      return p.is_touched && p.weight.grad().defined();
+      if (needs_exchange(chosen, held)) exchange({}, [&] { passes_.run({}, {}); });
+      served_.insert(chosen.begin(), chosen.end());
+      means_.note_applied(held);
+      return mean_loss(loss);
     };
-    if (std::ranges::none_of(parameters_, is_local)) return;
-    warn_once(
-        "step() applies gradients that were not averaged, so the ranks' weights will differ. The "
-        "last backward pass before each step must be DataParallel::backward()",
-        /*on_any_rank=*/true);
+    torch::Tensor loss;
+    if (closure && chosen.size() == 1 && !optimizers_.adapts(*chosen.front())) {
+      loss = chosen.front()->step(evaluate);
+    } else {
+      loss = evaluate();
+      optimizers_.describe();
+      for (torch::optim::Optimizer* optimizer : chosen)
+        optimizers_.adapts(*optimizer) ? optimizers_.step_adapted(*optimizer)
+                                       : void(optimizer->step());
+    }
+    ++steps_;
+    means_.note_stepped(held);
+    optimizers_.note_stepped(chosen);
+    if (averager_.needs_resync()) replica_.resync();
+    show_warnings();
+    return loss;
   }
 
   void show_warnings() {
-    for (const std::string& text : averager_.take_warnings()) warn_once(text);
+    for (const std::string& text : averager_.take_warnings()) TORCH_WARN("gradwire: ", text);
   }
 
-  torch::nn::Module* model_;
-  torch::optim::Optimizer* optimizer_;
-  MPI_Comm comm_;
-  int rank_ = 0;
-  std::vector<Parameter> parameters_;
-  std::map<const void*, std::size_t> numbers_;  ///< These index `parameters_` by their tensors.
-  torch::Tensor gradients_;                     ///< It must outlive a step of the averager.
+  detail::Model model_;
   GradientAverager averager_;
-  unsigned passes_ = 0;  ///< So many have been exchanged since the last step.
-  std::set<std::string> warned_;
+  detail::Replica replica_;
+  detail::Optimizers optimizers_;
+  detail::Means means_;
+  detail::Passes passes_;
 
-  /// Autograd has a thread for each device, so hooks may run at the same time.
-  std::mutex mutex_;
-  bool is_in_pass_ = false;
-  int looked_in_ = -1;  ///< This plain backward pass has been preceded by `look`.
-  std::map<std::thread::id, Arrival> arrivals_;
+  std::uint64_t steps_ = 0;
+  std::uint64_t samples_ = 1;  ///< These are this rank's in the last exchange.
+  bool has_exchanged_ = false;
+  /// These optimizers have had the means of the last exchange.
+  std::set<const torch::optim::Optimizer*> served_;
 };
 
 }  // namespace gradwire::mpi

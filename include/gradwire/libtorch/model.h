@@ -1,0 +1,174 @@
+// Finds and names the weights, buffers and optimizers of a list of parts.
+#pragma once
+
+#include <map>
+#include <set>
+
+#include "gradwire/libtorch/parameter.h"
+#include "gradwire/libtorch/part.h"
+
+namespace gradwire::mpi::detail {
+
+using NamedTensors = std::vector<std::pair<std::string, torch::Tensor>>;
+
+/// Parameters are numbered in the order of the parts, and those that only an optimizer has come
+/// last. Tied weights appear once, under their first name.
+class Model {
+ public:
+  explicit Model(const std::vector<Part>& parts) {
+    const auto modules = std::ranges::count_if(parts, [](const Part& part) {
+      return std::holds_alternative<torch::nn::Module*>(part.value) ||
+             std::holds_alternative<torch::jit::Module>(part.value);
+    });
+    for (const Part& part : parts) {
+      const std::string prefix =
+          modules > 1 ? c10::str(modules_.size() + scripts_.size(), ".") : "";
+      if (const auto* module = std::get_if<torch::nn::Module*>(&part.value)) {
+        modules_.emplace_back(prefix, *module);
+        for (const auto& item : (*module)->named_parameters())
+          add(prefix + item.key(), item.value());
+      } else if (const auto* script = std::get_if<torch::jit::Module>(&part.value)) {
+        scripts_.emplace_back(prefix, *script);
+        for (const auto& item : script->named_parameters()) add(prefix + item.name, item.value);
+      } else if (const auto* tensor = std::get_if<torch::Tensor>(&part.value)) {
+        add("", *tensor);
+      } else if (auto* optimizer = std::get<torch::optim::Optimizer*>(part.value);
+                 std::ranges::count(optimizers_, optimizer) == 0) {
+        optimizers_.push_back(optimizer);
+      }
+    }
+    for (const torch::optim::Optimizer* optimizer : optimizers_)
+      for (const torch::optim::OptimizerParamGroup& group : optimizer->param_groups())
+        for (const torch::Tensor& weight : group.params()) add("", weight);
+    find_buffers();
+    name_bare_tensors();
+  }
+
+  const std::vector<Parameter>& parameters() const { return parameters_; }
+  const std::vector<torch::optim::Optimizer*>& optimizers() const { return optimizers_; }
+
+  /// Returns the number of a trained parameter.
+  std::optional<std::size_t> number_of(const torch::Tensor& weight) const {
+    const auto found = numbers_.find(weight.unsafeGetTensorImpl());
+    if (found == numbers_.end() || !parameters_[found->second].is_trained) return std::nullopt;
+    return found->second;
+  }
+
+  /// Returns the numbers of these optimizers' trained parameters, each once.
+  std::vector<std::size_t> held_by(std::span<torch::optim::Optimizer* const> optimizers) const {
+    std::vector<std::size_t> numbers;
+    std::vector<bool> is_listed(parameters_.size());
+    for (const torch::optim::Optimizer* optimizer : optimizers) {
+      for (const torch::optim::OptimizerParamGroup& group : optimizer->param_groups()) {
+        for (const torch::Tensor& weight : group.params()) {
+          const std::optional<std::size_t> number = number_of(weight);
+          if (!number || is_listed[*number]) continue;
+          is_listed[*number] = true;
+          numbers.push_back(*number);
+        }
+      }
+    }
+    return numbers;
+  }
+
+  /// Asks the modules for their buffers again, so they must still exist. Nothing else needs them.
+  void find_buffers() {
+    buffers_.clear();
+    for (const auto& [prefix, module] : modules_)
+      for (const auto& item : module->named_buffers())
+        buffers_.emplace_back(prefix + item.key(), item.value());
+  }
+
+  /// TorchScript code can replace a buffer by another tensor, so those are looked up each time.
+  NamedTensors buffers() const {
+    NamedTensors found = buffers_;
+    for (const auto& [prefix, script] : scripts_)
+      for (const auto& item : script.named_buffers())
+        found.emplace_back(prefix + item.name, item.value);
+    std::erase_if(found, [](const auto& item) { return !item.second.defined(); });
+    return found;
+  }
+
+  NamedTensors weights_and_buffers() const {
+    NamedTensors found;
+    for (const Parameter& parameter : parameters_)
+      found.emplace_back(parameter.name, parameter.weight);
+    std::ranges::move(buffers(), std::back_inserter(found));
+    return found;
+  }
+
+  /// The parameters come first. The other entries only make the ranks compare what they name.
+  std::vector<ParameterInfo> describe() const {
+    std::vector<ParameterInfo> infos;
+    for (const Parameter& parameter : parameters_) infos.push_back(parameter.info());
+    const auto compare = [&](const std::string& label, const torch::Tensor& tensor) {
+      infos.push_back({
+          .name = c10::str(label, " in ", tensor.scalar_type()),
+          .shape = {tensor.sizes().begin(), tensor.sizes().end()},
+          .dtype = dtype_of(tensor.scalar_type()),
+          .is_trained = false,
+      });
+    };
+    for (const Parameter& parameter : parameters_) {
+      const torch::Tensor& weight = parameter.weight;
+      if (!weight.is_contiguous() || !weight.is_floating_point())
+        compare(c10::str(parameter.name, " with strides ", weight.strides()), weight);
+    }
+    for (const auto& [name, buffer] : buffers()) compare(name, buffer);
+    return infos;
+  }
+
+  /// Throws if the program has changed its tensors in a way that the buffer cannot follow.
+  void check_unchanged() const {
+    for (const Parameter& parameter : parameters_) {
+      TORCH_CHECK(parameter.is_trained || !parameter.weight.requires_grad(), parameter.name,
+                  " was frozen when DataParallel was made; make a new one");
+      TORCH_CHECK(!parameter.has_changed(), parameter.name,
+                  " has changed its dtype or shape; make a new DataParallel");
+    }
+    for (const torch::optim::Optimizer* optimizer : optimizers_) {
+      for (const torch::optim::OptimizerParamGroup& group : optimizer->param_groups()) {
+        for (const torch::Tensor& weight : group.params()) {
+          TORCH_CHECK(!weight.defined() || !weight.requires_grad() || number_of(weight),
+                      "an optimizer has got a new tensor of shape ", weight.sizes(),
+                      "; make a new DataParallel");
+        }
+      }
+    }
+  }
+
+  torch::Tensor allocate(std::size_t bytes) const {
+    const bool is_on_gpu =
+        std::ranges::any_of(parameters_, [](const Parameter& p) { return p.weight.is_cuda(); });
+    return torch::empty(static_cast<std::int64_t>(bytes),
+                        torch::dtype(torch::kByte).pinned_memory(is_on_gpu));
+  }
+
+ private:
+  void add(std::string name, const torch::Tensor& weight) {
+    if (weight.defined() &&
+        numbers_.emplace(weight.unsafeGetTensorImpl(), parameters_.size()).second)
+      parameters_.emplace_back(std::move(name), weight);
+  }
+
+  void name_bare_tensors() {
+    std::set<std::string> taken;
+    for (const Parameter& parameter : parameters_) taken.insert(parameter.name);
+    std::size_t count = 0;
+    for (Parameter& parameter : parameters_) {
+      while (parameter.name.empty())
+        if (std::string name = c10::str("tensor", count++); !taken.contains(name))
+          parameter.name = std::move(name);
+    }
+  }
+
+  std::vector<Parameter> parameters_;
+  std::map<const void*, std::size_t> numbers_;  ///< These index `parameters_` by their tensors.
+  // Each of these has the prefix of its names.
+  std::vector<std::pair<std::string, const torch::nn::Module*>> modules_;
+  std::vector<std::pair<std::string, torch::jit::Module>> scripts_;
+  NamedTensors buffers_;  ///< These are those of `modules_`.
+  std::vector<torch::optim::Optimizer*> optimizers_;
+};
+
+}  // namespace gradwire::mpi::detail
