@@ -12,6 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
 LIBRARIES = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a"]
+TESTS = ["data_parallel_test", "programs_test"]
 OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -42,13 +43,14 @@ def build(target, *link_options):
     options += ["-Wno-dangling-else", "-DOMPI_SKIP_MPICXX", "-Iinclude"]
     options += [f"-isystem{folder}" for folder in folders]
     cache = ["ccache"] if shutil.which("ccache") else []
-    compiled = target.with_suffix(".o")
-    source = "tests/libtorch/data_parallel_test.cc"
     variables = os.environ | {"CCACHE_BASEDIR": str(ROOT)}
-    _run(*cache, compiler, *options, "-c", source, "-o", compiled, cwd=ROOT, env=variables)
+    compiled = [target.with_name(f"{name}.o") for name in TESTS]
+    for name, unit in zip(TESTS, compiled, strict=True):
+        source = f"tests/libtorch/{name}.cc"
+        _run(*cache, compiler, *options, "-c", source, "-o", unit, cwd=ROOT, env=variables)
     libraries = [*LIBRARIES, "-lgmock", "-lgtest", "-ltorch_cpu", "-lc10"]
     paths = [f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib"]
-    _run("mpicxx", *link_options, compiled, *paths, *libraries, "-o", target)
+    _run("mpicxx", *link_options, *compiled, *paths, *libraries, "-o", target)
     return target
 
 

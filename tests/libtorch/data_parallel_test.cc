@@ -1,46 +1,18 @@
 // DataParallel against loops that average with plain MPI. tests/libtorch_program.py builds and runs
-// it. It is one file, because each translation unit with LibTorch takes a minute to compile.
+// it. There are few files, because each translation unit with LibTorch takes a minute to compile.
 //
-// TEST_DEVICE chooses the device, and TEST_THREAD_LEVEL=single starts MPI without threads.
+// TEST_THREAD_LEVEL=single starts MPI without threads.
 #include <array>
 #include <atomic>
-#include <cstdlib>
 #include <filesystem>
 #include <fstream>
 #include <sstream>
 
-#include <gmock/gmock.h>
-#include <torch/torch.h>
+#include "testing.h"
 
-#include "gradwire/libtorch.h"
+using namespace libtorch_testing;  // NOLINT(*-using-namespace): `main` needs it too
 
 namespace {
-
-namespace nn = torch::nn;
-namespace optim = torch::optim;
-using gradwire::mpi::DataParallel;
-using ::testing::ElementsAre;
-using ::testing::HasSubstr;
-using ::testing::IsEmpty;
-
-std::string variable(const char* name, const char* otherwise = "") {
-  const char* const value = std::getenv(name);
-  return value != nullptr ? value : otherwise;
-}
-
-torch::Device device() { return {variable("TEST_DEVICE", "cpu")}; }
-
-int rank() {
-  int number = 0;
-  MPI_Comm_rank(MPI_COMM_WORLD, &number);
-  return number;
-}
-
-int world() {
-  int size = 0;
-  MPI_Comm_size(MPI_COMM_WORLD, &size);
-  return size;
-}
 
 /// Its first linear layer closes a bucket in f32. It ties two weights, freezes one, and has two
 /// layers that a pass may skip.
@@ -118,14 +90,6 @@ void average_plainly(Net& net) {
   }
 }
 
-bool have_same_bits(const torch::Tensor& a, const torch::Tensor& b) {
-  if (!a.defined() || !b.defined()) return a.defined() == b.defined();
-  const auto bytes = [](const torch::Tensor& t) {
-    return t.detach().cpu().contiguous().view(-1).view(torch::kByte);
-  };
-  return a.device() == b.device() && torch::equal(bytes(a), bytes(b));
-}
-
 void expect_same_bits(Net& found, Net& expected) {
   const auto others = expected.named_parameters();
   for (const auto& item : found.named_parameters()) {
@@ -140,28 +104,6 @@ void take_step(Net& net, optim::Optimizer& optimizer, DataParallel& parallel, in
   parallel.backward(net.loss(batch));
   parallel.step();
 }
-
-template <typename Call>
-std::string error_of(const Call& call) {
-  try {
-    call();
-  } catch (const gradwire::Error& error) {
-    return error.what();
-  }
-  return "no error";
-}
-
-/// Collects what TORCH_WARN reports.
-struct Warnings : c10::WarningHandler {
-  std::vector<std::string> texts;
-  c10::WarningUtils::WarningHandlerGuard guard{this};
-
-  void process(const c10::Warning& warning) override { texts.push_back(warning.msg()); }
-  void expect_only(const char* words) const {
-    if (rank() == 0) EXPECT_THAT(texts, ElementsAre(HasSubstr(words)));
-    if (rank() != 0) EXPECT_THAT(texts, IsEmpty());
-  }
-};
 
 // --- lossless loops ----------------------------------------------------------------------------
 
@@ -226,6 +168,9 @@ TEST_P(Lossless, EndsWithTheBitsOfPlainMpi) {
     plain.step(batch, nullptr);
     SCOPED_TRACE(batch);
     expect_same_bits(*ours.net, *plain.net);
+    EXPECT_TRUE(is_same_on_all_ranks(ours.net->norm->running_var));
+    if (rank() == 0)
+      EXPECT_TRUE(have_same_bits(ours.net->norm->running_var, plain.net->norm->running_var));
   }
   EXPECT_FALSE(ours.net->never->weight.grad().defined());
   EXPECT_EQ(ours.net->conv->weight.grad().strides(), ours.net->conv->weight.strides());
@@ -297,17 +242,56 @@ TEST(Libtorch, TakesTheSameLineSearchOnAllRanks) {
   EXPECT_NEAR(line->bias.item<float>(), (world() - 1) / 2.0, 0.25);
 }
 
-TEST(Libtorch, WarnsOfAStepWithGradientsThatWereNotAveraged) {
+TEST(Libtorch, AveragesPlainPassesInTheStep) {
+  const Loop loop;
+  Trainer ours(loop, 0);
+  Trainer plain(loop, 0);
+  DataParallel parallel(*ours.net, *ours.optimizer, MPI_COMM_WORLD, "hhuff");
+  for (int batch = 0; batch < 6; ++batch) {
+    for (Trainer* each : {&ours, &plain}) each->optimizer->zero_grad();
+    if (batch % 3 == 0) {
+      parallel.backward(ours.net->loss(batch, 1));
+      plain.net->loss(batch, 1).backward();
+      average_plainly(*plain.net);
+    }
+    const auto pass = [&](Net& net) {
+      torch::Tensor loss = net.loss(batch);
+      loss.backward();
+      return loss;
+    };
+    if (batch % 2 == 0) pass(*ours.net);
+    batch % 2 == 0 ? parallel.step() : parallel.step([&] { return pass(*ours.net); });
+    pass(*plain.net);
+    average_plainly(*plain.net);
+    plain.optimizer->step();
+    expect_same_bits(*ours.net, *plain.net);
+  }
+}
+
+TEST(Libtorch, ExchangesNothingMoreForClippingOrAutogradGrad) {
   const auto net = Net::make();
   auto optimizer = sgd_for(*net);
-  const Warnings warnings;
   DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
   parallel.backward(net->loss(0));
-  const bool is_culprit = rank() + 1 == world();
-  if (is_culprit) net->loss(1).backward();
+  nn::utils::clip_grad_norm_(net->distinct_parameters(), 0.1);
+  net->tied.mutable_grad() = net->tied.grad() / 3;
+  torch::autograd::grad({net->loss(1)}, {net->wide->weight});
   parallel.step();
-  EXPECT_EQ(warnings.texts.size(), is_culprit ? 1 : 0);
-  EXPECT_THAT(warnings.texts, ::testing::Each(HasSubstr("were not averaged")));
+  EXPECT_EQ(parallel.stats().steps, 1);
+}
+
+TEST(Libtorch, StopsIfOnlyOneRankHasAFurtherPlainPass) {
+  if (world() == 1) GTEST_SKIP();
+  const auto net = Net::make();
+  auto optimizer = sgd_for(*net);
+  DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
+  parallel.backward(net->loss(0));
+  if (is_last_rank()) net->loss(1).backward();
+  const std::string error = error_of([&] {
+    parallel.step();
+    take_step(*net, optimizer, parallel, 2);
+  });
+  EXPECT_THAT(error, HasSubstr("the number of calls of step"));
 }
 
 TEST(Libtorch, NamesTheDifferenceBetweenRanks) {
@@ -432,25 +416,23 @@ TEST(Libtorch, WarnsOfAnOptimizerThatItCannotAdapt) {
   warnings.expect_only("the momentum of torch::optim::RMSprop delays them again");
 }
 
-TEST(Libtorch, WarnsIfALossyLoopCallsTheOptimizerItself) {
+TEST(Libtorch, StopsALossyLoopThatCallsTheOptimizerItself) {
   const auto net = Net::make();
   auto optimizer = sgd_for(*net);
-  const Warnings warnings;
   DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "dgc");
-  for (int batch = 0; batch < 3; ++batch) {
-    parallel.backward(net->loss(batch));
-    optimizer.step();
-  }
-  warnings.expect_only("Call DataParallel::step() instead");
+  parallel.backward(net->loss(0));
+  optimizer.step();
+  optimizer.zero_grad();
+  EXPECT_THAT(error_of([&] { parallel.backward(net->loss(1)); }), HasSubstr("DataParallel::step"));
 }
 
-TEST(Libtorch, WarnsOfATensorThatOnlyTheOptimizerHas) {
+TEST(Libtorch, RefusesATensorThatTheOptimizerGetsLater) {
   const auto net = Net::make();
-  optim::SGD optimizer({net->tied, torch::ones(1, torch::requires_grad())}, 0.1);
-  const Warnings warnings;
+  auto optimizer = sgd_for(*net);
   DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
-  take_step(*net, optimizer, parallel, 0);
-  warnings.expect_only("no parameter of the model");
+  optimizer.add_param_group(std::vector{torch::ones(7, torch::requires_grad())});
+  EXPECT_THAT(error_of([&] { parallel.backward(net->loss(0)); }),
+              HasSubstr("a new tensor of shape [7]"));
 }
 
 /// tests/python/test_libtorch.py takes the same steps with `attach`, and compares the weights.
@@ -541,13 +523,14 @@ TEST(Libtorch, RemovesItsHooksAndLeavesValidGradients) {
   const auto net = Net::make();
   const auto plain = Net::make();
   auto optimizer = sgd_for(*net);
+  const auto accumulator = torch::autograd::impl::grad_accumulator(net->tied);
   DataParallel(*net, optimizer, MPI_COMM_WORLD).backward(net->loss(0));
   plain->loss(0).backward();
   average_plainly(*plain);
   for (const auto& each : {net, plain}) each->loss(1).backward();
   expect_same_bits(*net, *plain);
-  for (const auto& hook : *torch::autograd::impl::get_autograd_meta(net->tied)->cpp_hooks_list_)
-    EXPECT_FALSE(hook);
+  EXPECT_TRUE(accumulator->pre_hooks().empty());
+  EXPECT_TRUE(accumulator->post_hooks().empty());
 }
 
 TEST(Libtorch, SaysOnceThatItCannotOverlapWithoutThreads) {

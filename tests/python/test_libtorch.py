@@ -94,3 +94,30 @@ def test_lossy_methods_take_the_steps_of_attach(program, tmp_path):
         # weights are up to about ten times as large as their update.
         assert np.linalg.norm(found - expected) < 1e-4 * update, RUNS[number]
         assert np.linalg.norm(uncompensated - expected) > 1e-2 * update, RUNS[number]
+
+
+def resume(program, folder, spec, ranks, steps, **variables):
+    """Return the weights and the test loss at the end of a range of steps."""
+    variables |= {"TEST_FIRST_STEP": str(steps.start), "TEST_END_STEP": str(steps.stop)}
+    variables |= {"TEST_CHECKPOINT": str(folder), "TEST_SPEC": spec}
+    run_tests(program, "012"[:ranks], "Resumed.*", **variables)
+    weights = np.fromfile(folder.with_suffix(".weights"), np.float32)
+    return weights, float(folder.with_suffix(".loss").read_text())
+
+
+@pytest.mark.parametrize("spec", ["hhuff", "dgc(warmup=20)"])
+def test_a_job_resumes_on_3_ranks_and_back_after_it_was_killed_while_saving(
+    program, spec, tmp_path
+):
+    first, first_loss = resume(program, tmp_path / "first", spec, 2, range(0))
+    expected, expected_loss = resume(program, tmp_path / "whole", spec, 2, range(120))
+    folder = tmp_path / "resumed"
+    resume(program, folder, spec, 2, range(40))
+    # The model has 32 KiB, and a rank's residuals as many.
+    with pytest.raises(AssertionError, match="signal 9"):
+        resume(program, folder, spec, 3, range(40, 70), TEST_FILE_LIMIT="5000")
+    resume(program, folder, spec, 3, range(40, 80))
+    found, loss = resume(program, folder, spec, 2, range(80, 120))
+    if spec == "hhuff":  # Only the order of the sums differs.
+        assert np.linalg.norm(found - expected) < 1e-4 * np.linalg.norm(expected - first)
+    assert first_loss - loss > 0.95 * (first_loss - expected_loss) > first_loss / 2
