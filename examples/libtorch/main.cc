@@ -15,8 +15,8 @@
 #include <torch/torch.h>
 
 #include "arguments.h"
-#include "checkpoint.h"
 #include "fashion_mnist.h"
+#include "old_checkpoint.h"
 #include "vgg.h"
 
 namespace {
@@ -81,13 +81,20 @@ void train(const Arguments& arguments, World world) {
   gradwire::mpi::DataParallel parallel(*model, optimizer, MPI_COMM_WORLD, arguments.spec);
 
   const bool has_checkpoint = !arguments.checkpoint.empty();
-  const auto file =
-      arguments.checkpoint / c10::str("width", arguments.width, "-rank", world.rank, ".pt");
-  std::int64_t step = has_checkpoint ? load_checkpoint(file, *model, optimizer, parallel) : 0;
+  const std::filesystem::path folder = arguments.checkpoint / c10::str("width", arguments.width);
+  std::int64_t step = 0;
+  if (has_checkpoint) {
+    if (const std::optional<std::uint64_t> saved = parallel.load_checkpoint(folder))
+      step = static_cast<std::int64_t>(*saved);
+    else
+      step = load_old_checkpoint(c10::str(folder.string(), "-rank", world.rank, ".pt"), *model,
+                                 optimizer, parallel);
+  }
   if (world.rank == 0 && step > 0) std::cout << "resuming after step " << step << '\n';
 
   while (step < arguments.steps) {
     ++step;
+    // Each rank draws other images.
     const auto [images, labels] = data.draw(arguments.batch, step * world.size + world.rank);
     optimizer.zero_grad();
     torch::Tensor loss = torch::cross_entropy_loss(model->forward(images), labels);
@@ -100,9 +107,8 @@ void train(const Arguments& arguments, World world) {
     else if (step % 50 == 0 || step == 1)
       std::cout << "step " << step << ": loss " << loss.item<float>() << '\n' << std::flush;
   }
-  if (has_checkpoint) save_checkpoint(file, step, *model, optimizer, parallel);
+  if (has_checkpoint) parallel.save_checkpoint(folder, step);
 
-  parallel.broadcast_buffers();  // Each rank's batch normalization has seen other images.
   const double fraction = accuracy(model, test, world);
   if (world.rank == 0) std::cout << "test accuracy " << 100 * fraction << "%\n";
   print_traffic(parallel.stats(), world);
