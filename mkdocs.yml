@@ -90,7 +90,6 @@ nav:
           - reference/methods.md
           - reference/cli.md
           - reference/cpp.md
-          - reference/data-parallel.md
           - reference/building.md
           - reference/glossary.md
       - Behavior:

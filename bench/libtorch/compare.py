@@ -90,7 +90,9 @@ def main() -> None:
     except RuntimeError as error:
         sys.exit(str(error))
     builds_text = f"The baseline is gradwire {programs[0].version}. A batch has {_BATCH} samples."
-    print(write_report(args.output, "Two builds of DataParallel", about, builds_text, *parts), end="")
+    print(
+        write_report(args.output, "Two builds of DataParallel", about, builds_text, *parts), end=""
+    )
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@
 #include <list>
 #include <sched.h>
 #include <sstream>
+
 #include <sys/resource.h>
 
 #include "../../examples/libtorch/fashion_mnist.h"
@@ -155,7 +156,8 @@ void run(const std::vector<std::string>& words) {
   std::string size;
   for (int step = 0; std::getline(sizes, size, ','); ++step) {
     const int seed = step * world + rank;
-    const Batch batch = words[1] == "lstm" ? draw_words(std::stoi(size), width, seed) : data.draw(std::stoi(size), seed);
+    const Batch batch = words[1] == "lstm" ? draw_words(std::stoi(size), width, seed)
+                                           : data.draw(std::stoi(size), seed);
     for (Contender& contender : contenders) {
       MPI_Barrier(MPI_COMM_WORLD);
       const double start = MPI_Wtime();
