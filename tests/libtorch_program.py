@@ -12,7 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
 LIBRARIES = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a"]
-TESTS = ["data_parallel_test", "programs_test"]
+TESTS = ("data_parallel_test", "programs_test")
 OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -34,7 +34,7 @@ def _run(*command, **options):
     return done.stdout
 
 
-def build(target, *link_options):
+def build(target, *link_options, names=TESTS):
     torch = Path(find_spec("torch").origin).parent
     compiler, *mpi = shlex.split(_run("mpicxx", "-show"))
     folders = [torch / "include", torch / "include/torch/csrc/api/include"]
@@ -44,8 +44,8 @@ def build(target, *link_options):
     options += [f"-isystem{folder}" for folder in folders]
     cache = ["ccache"] if shutil.which("ccache") else []
     variables = os.environ | {"CCACHE_BASEDIR": str(ROOT)}
-    compiled = [target.with_name(f"{name}.o") for name in TESTS]
-    for name, unit in zip(TESTS, compiled, strict=True):
+    compiled = [target.with_name(f"{name}.o") for name in names]
+    for name, unit in zip(names, compiled, strict=True):
         source = f"tests/libtorch/{name}.cc"
         _run(*cache, compiler, *options, "-c", source, "-o", unit, cwd=ROOT, env=variables)
     libraries = [*LIBRARIES, "-lgmock", "-lgtest", "-ltorch_cpu", "-lc10"]
