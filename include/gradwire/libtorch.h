@@ -163,6 +163,7 @@ class DataParallel {
   void restart() {
     passes_.clear_gradients();
     passes_.renew_hooks();
+    means_.forget();
     optimizers_.forget_steps();
     served_.clear();
     has_exchanged_ = false;
@@ -239,8 +240,7 @@ class DataParallel {
   torch::Tensor mean_loss(const torch::Tensor& own) {
     if (!own.defined()) return own;
     const torch::Tensor all = own.detach().to(torch::kCPU, torch::kDouble).contiguous().clone();
-    for (double& value : std::span(all.data_ptr<double>(), static_cast<std::size_t>(all.numel())))
-      value = averager_.mean(value, samples_);
+    averager_.mean({all.data_ptr<double>(), static_cast<std::size_t>(all.numel())}, samples_);
     return all.to(own.options());
   }
 

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from compatibility import releases
 from libtorch_program import BUILD, OPEN_MPI
 
 from testbed import ROOT
@@ -64,9 +65,14 @@ def train(project):
     return train
 
 
-def weights_in(folder, rank):
-    saved = torch.jit.load(folder / f"width4-rank{rank}.pt")
-    return {name: weight.detach().numpy().tobytes() for name, weight in saved.named_parameters()}
+def tensors_in(folder, ranks=2):
+    """Return the values of a checkpoint's weights and buffers."""
+    rest, pieces = (folder / "checkpoint.gwck").read_bytes()[15 + 8 * ranks :], []
+    while rest:
+        end = 8 + int.from_bytes(rest[:8], "little")
+        pieces.append(rest[8:end])
+        rest = rest[end:]
+    return pieces[3:-1:2]
 
 
 @pytest.mark.parametrize(("spec", "most_percent"), [("hhuff", 90), ("dgc(warmup=0)", 20)])
@@ -79,18 +85,32 @@ def test_it_learns_with_fewer_bytes_and_skips_a_failed_step(train, spec, most_pe
     assert 0 < float(re.search(r"sent ([\d.]+)%", done.stdout)[1]) < most_percent
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.load`")
-def test_a_resumed_run_is_bit_identical_and_needs_every_ranks_file(train, tmp_path):
+def test_a_resumed_run_is_bit_identical_and_moves_to_more_ranks(train, tmp_path):
     whole, resumed = tmp_path / "whole", tmp_path / "resumed"
     train("dgc(warmup=4)", "--steps", 6, "--checkpoint", whole)
     arguments = ["dgc(warmup=4)", "--checkpoint", resumed, "--steps"]
     train(*arguments, 3)
-    halfway = weights_in(resumed, 0)
+    halfway = tensors_in(resumed / "width4")
     assert "resuming after step 3" in train(*arguments, 6).stdout
-    assert weights_in(resumed, 0) == weights_in(whole, 0) != halfway
-    assert weights_in(resumed, 1) == weights_in(whole, 1)
-    (missing := resumed / "width4-rank1.pt").unlink()
-    assert f"{missing} is missing" in train(*arguments, 9, succeeds=False).stderr
+    assert tensors_in(resumed / "width4") == tensors_in(whole / "width4") != halfway
+    assert "resuming after step 6" in train(*arguments, 9, ranks=3).stdout
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.load`")
+def test_a_checkpoint_with_a_file_per_rank_resumes_and_needs_them_all(train, tmp_path):
+    releases.unpack("0.17.0", tmp_path, "train_vgg")
+    arguments = ["dgc(warmup=4)", "--width", 1, "--checkpoint", tmp_path, "--steps"]
+    missing = tmp_path / "width1-rank1.pt"
+    aside = missing.rename(tmp_path / "aside")
+    assert f"{missing} is missing" in train(*arguments, 3, succeeds=False).stderr
+    aside.rename(missing)
+    assert "resuming after step 3" in train(*arguments, 3).stdout
+    old = torch.jit.load(tmp_path / "width1-rank0.pt")
+    expected = [one.detach().numpy().tobytes() for one in (*old.parameters(), *old.buffers())]
+    assert {*tensors_in(tmp_path / "width1")} <= {*expected}
+    done = train(*arguments, 6)
+    assert "resuming after step 3" in done.stdout
+    assert "gradwire:" not in done.stderr
 
 
 @pytest.mark.parametrize(

@@ -94,13 +94,20 @@ class Means {
       records_[number] = {.stamp = Stamp(gradient_of(number)), .sample = records_[number].sample};
   }
 
+  /// The weights have been replaced, which must not look like a step on some ranks only.
+  void forget() {
+    for (Record& record : records_) record = {.passes = record.passes + 1};
+  }
+
  private:
+  // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
   struct Record {
-    Stamp stamp;           ///< It is of the gradient, when that was last the same on all ranks.
-    torch::Tensor sample;  ///< These are some of the weights at the time of the last exchange.
-    unsigned passes = 0;   ///< So many have been exchanged since the last step.
-    bool is_new = false;   ///< One of them has given a mean.
+    Stamp stamp = {};  ///< It is of the gradient, when that was last the same on all ranks.
+    torch::Tensor sample = {};  ///< These are some of the weights at the time of the last exchange.
+    unsigned passes = 0;        ///< So many have been exchanged since the last step.
+    bool is_new = false;        ///< One of them has given a mean.
   };
+  // NOLINTEND(readability-redundant-member-init)
 
   const torch::Tensor& gradient_of(std::size_t number) const {
     return (*parameters_)[number].weight.grad();

@@ -179,7 +179,7 @@ class Replica {
       if (!fits) others[i].resize(std::stoull(std::string(size.begin(), size.end())));
       parts.emplace_back(fits ? tensors[i].values() : std::span(others[i]));
     }
-    averager_->broadcast(name, std::span<const FlatBuffer>(parts), root);
+    averager_->broadcast(name, parts, root);
     agree(name, [&] {
       for (std::size_t i = 0; i < tensors.size() && rank_ != root; ++i)
         tensors[i].assign(pieces[2 * i], parts[i].bytes());
