@@ -485,6 +485,33 @@ TEST(Replicas, StartWithTheOptimizerOfRank0) {
   EXPECT_TRUE(have_same_bits(train(rank(), rank()), train(0, 0)));
 }
 
+/// It can neither be saved nor tell its rate.
+struct SignDescent : optim::Optimizer {
+  struct Options : optim::OptimizerOptions {
+    std::unique_ptr<OptimizerOptions> clone() const override { return std::make_unique<Options>(); }
+  };
+
+  explicit SignDescent(const Tensors& weights) : Optimizer(weights, std::make_unique<Options>()) {}
+
+  Tensor step(LossClosure /*closure*/) override {
+    for (const Tensor& weight : param_groups()[0].params())
+      weight.detach().sub_(weight.grad().sign(), 0.01);
+    return {};
+  }
+};
+
+TEST(Replicas, StayEqualUnderAnOptimizerOfTheProgramsOwn) {
+  torch::manual_seed(rank());
+  const Perceptron net;
+  SignDescent optimizer(net.weights());
+  DataParallel parallel({optimizer}, MPI_COMM_WORLD);
+  const Tensor first = flat(net.weights());
+  parallel.backward(net.loss(share_of(whole_batch(0))));
+  parallel.step();
+  EXPECT_NEAR((flat(net.weights()) - first).abs().min().item<double>(), 0.01, 1e-6);
+  EXPECT_TRUE(is_same_on_all_ranks(flat(net.weights())));
+}
+
 TEST(Replicas, StopSoonAfterOneRankIsDisturbed) {
   if (world() == 1) GTEST_SKIP();
   for (unsigned seed = 0; seed < (device().is_cpu() ? 8 : 2); ++seed) {

@@ -51,8 +51,8 @@ def test_the_heads_share_is_the_median_under_none_and_at_most_one():
         lines = [output_of(), "head hhuff 0.1", *(f"head none {share}" for share in shares)]
         return "\n".join(results.tables(results.parse("\n".join(lines), "LSTM", "One node")))
 
-    assert report(0, 0.5, 0.6).endswith("| One node | 0.50 |")
-    assert report(1.2).endswith("| One node | 1.00 |")
+    assert report(0, 0.5, 0.6).endswith("| One node | 0.50 |\n")
+    assert report(1.2).endswith("| One node | 1.00 |\n")
     assert "head" not in report()
 
 

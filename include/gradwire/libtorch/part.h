@@ -30,8 +30,8 @@ struct Part {
 /// How DataParallel::backward runs.
 struct BackwardOptions {
   /// The loss is the mean over so many samples of this rank, and the gradients become the mean over
-  /// the samples of all ranks. All ranks give a number, or none does. With 0, the loss may be
-  /// undefined.
+  /// the samples of all ranks. All ranks give a number, or none does. With 0, no pass runs,
+  /// and the loss may be undefined.
   std::optional<std::uint64_t> samples = {};  // NOLINT(readability-redundant-member-init)
   bool retain_graph = false;
 };

@@ -61,7 +61,7 @@ class Passes {
   /// Runs the pass of a step that has begun, if there is a loss, and hands over all gradients.
   void run(const torch::Tensor& loss, const BackwardOptions& options) {
     has_samples_ = options.samples != std::uint64_t{0};
-    if (loss.defined()) {
+    if (loss.defined() && has_samples_) {
       is_in_pass_ = true;
       const auto leave = c10::make_scope_exit([&] { is_in_pass_ = false; });
       loss.backward({}, options.retain_graph);
