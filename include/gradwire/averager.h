@@ -12,6 +12,7 @@
 #include <span>
 #include <string>
 #include <string_view>
+#include <type_traits>
 #include <variant>
 #include <vector>
 
@@ -101,7 +102,8 @@ class FlatBuffer {
   FlatBuffer(void* data, std::size_t bytes) noexcept
       : bytes_(static_cast<std::uint8_t*>(data), bytes) {}
   template <std::ranges::contiguous_range Values>
-    requires std::ranges::borrowed_range<Values>
+    requires std::ranges::borrowed_range<Values> &&
+             (!std::is_same_v<std::ranges::range_value_t<Values>, FlatBuffer>)
   // NOLINTNEXTLINE(*-missing-std-forward, *-reference-overload, *-explicit-*): it is a view
   FlatBuffer(Values&& values) noexcept
       : FlatBuffer(std::ranges::data(values), std::span(values).size_bytes()) {}
@@ -177,10 +179,15 @@ class GradientAverager {
   /// Collective. Returns the mean of the ranks' values, weighted by their samples, with the same
   /// bits on all ranks. It is 0 if there are no samples.
   double mean(double value, std::uint64_t samples = 1);
+  /// The same for several values, in place.
+  void mean(std::span<double> values, std::uint64_t samples = 1);
   /// Collective, for a rank whose data has ended. Until all ranks have called it, this rank takes
-  /// part in their steps, `mean` and `resync` without samples, and uses `gradients` as its buffer.
-  /// If any rank has missed a step, it returns a rank that has not, from which the caller must then
-  /// broadcast the weights, the buffers and the optimizer.
+  /// part in their steps, `mean`, `resync` and `agree` without samples. It uses `gradients` as its
+  /// buffer, and outlasts failed steps. If any rank has only followed a call, it returns a rank
+  /// that has not, from which the caller must then broadcast the weights, buffers and optimizer.
+  ///
+  /// Under error feedback, a step without `samples` learns of a new such rank only after it has
+  /// coded its first bucket. That bucket counts the rank as a gradient of zeros, once.
   [[nodiscard]] std::optional<int> join(FlatBuffer gradients);
 
   // These keep the replicas equal. "Rank 0" is the first rank that has not joined.
@@ -198,17 +205,17 @@ class GradientAverager {
   /// if the texts that it returns differ. The error then quotes the first line that does.
   void agree(std::string_view name, const std::function<std::string()>& work);
 
-  /// Every later step compares these, and throws Error(transport) with the name of one that differs.
-  /// Call it between steps.
+  /// Every later step compares these, and throws Error(transport) with the name of one that
+  /// differs. Call it between steps.
   void set_options(std::vector<SharedOption> options);
   /// Call it before each step, with the weights laid out like the gradients. Now and then it takes
   /// a sample, and the step throws Error(transport) with the name of a tensor that differs by more
   /// than rounding. The drift that "sgc" allows is no difference.
   void note_weights(FlatBuffer weights);
   void note_weights(const WeightReader& read);
-  /// Call it before `finish` or `average`, with this rank's buffers, such as the statistics of batch
-  /// normalization. Their memory must last until the step has ended. Rank 0 sends those that have
-  /// changed since the last step, beside the last gradients. Sizes may change and differ.
+  /// Call it before `finish` or `average`, with this rank's buffers, such as the statistics of
+  /// batch normalization. Their memory must last until the step has ended. Rank 0 sends those that
+  /// have changed since the last step, beside the last gradients. Sizes may change and differ.
   void note_buffers(std::vector<std::span<const std::uint8_t>> buffers);
   /// Returns a buffer as rank 0 had it in the last successful step that was given buffers.
   std::span<const std::uint8_t> buffer(std::size_t index) const;

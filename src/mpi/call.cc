@@ -3,18 +3,20 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <filesystem>
 
 #include "base/bytes.h"
 #include "base/fail.h"
 #include "base/hash.h"
 #include "exchange/exact/settings.h"
+#include "mpi/reserve.h"
 
 namespace gradwire::mpi {
 namespace {
 
 /// Of what peers say to each other in docs/spec/exchange-protocol.md 7; ranks of other
 /// versions are refused by it.
-constexpr int kProtocol = 6;
+constexpr int kProtocol = 7;
 
 constexpr int kMostThreads = 1024;  ///< of a ThreadPool
 
@@ -137,14 +139,31 @@ Call make_call(LossyBucket& bucket, void* data, const LossyStep& facts) {
   return call;
 }
 
-Call make_call(const char* name, const std::function<std::string()>& get_settings) {
-  Call call{.name = name, .settings = ""};
+Error current_error() {
+  try {
+    throw;
+  } catch (const Error& error) {
+    return error;
+  } catch (const std::bad_alloc& error) {
+    release_reserve();
+    return {ErrorKind::limit, error.what()};
+  } catch (const std::length_error& error) {
+    return {ErrorKind::limit, error.what()};
+  } catch (const std::filesystem::filesystem_error& error) {
+    return {ErrorKind::io, error.what()};
+  } catch (const std::exception& error) {
+    return {ErrorKind::invalid_argument, error.what()};
+  } catch (...) {
+    return {ErrorKind::invalid_argument, "an unknown exception"};
+  }
+}
+
+Call make_call(std::string_view name, const std::function<std::string()>& get_settings) {
+  Call call{.name = std::string(name), .settings = ""};
   try {
     call.settings = get_settings();
-  } catch (const Error& error) {
-    call.error = error;
-  } catch (const std::exception& error) {  // memory
-    call.error = Error(ErrorKind::limit, error.what());
+  } catch (...) {
+    call.error = current_error();
   }
   return call;
 }
@@ -166,8 +185,8 @@ ExchangeOptions Call::exchange_options() const {
 }
 
 Description Call::describe() const {
-  const std::string protocol = formatted("protocol {}\n", kProtocol);
-  if (settings) return {formatted("{}{}\n{}\n", protocol, name, *settings)};
+  const std::string protocol = formatted("protocol {}\n{}\n", kProtocol, name);
+  if (settings) return {formatted("{}{}\n", protocol, *settings)};
   if (lossy != nullptr) {
     Description description{protocol + lossy->agreement(facts), lossy->decisions()};
     if (description.decisions) {
@@ -176,15 +195,19 @@ Description Call::describe() const {
     }
     return description;
   }
+  return {protocol + describe_data()};
+}
+
+std::string Call::describe_data() const {
   const CompressOptions& compress = options.compress;
-  return {formatted(
-      "{}count {}\ndtype {}\nmean {}\norder {}\nroute {}\npiece_elements {}\nsplit_elements {}\n"
+  return formatted(
+      "count {}\ndtype {}\nmean {}\norder {}\nroute {}\npiece_elements {}\nsplit_elements {}\n"
       "tensors {}, hash {:016x}\nlevel {}\ncoder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
-      protocol, count, dtype_name(dtype), options.mean, static_cast<int>(options.order),
+      count, dtype_name(dtype), options.mean, static_cast<int>(options.order),
       static_cast<int>(options.route), options.piece_elements, options.split_elements,
       options.tensors.size(), hash_of(options.tensors), level_to_agree_on(compress.level),
       static_cast<int>(compress.coder), static_cast<int>(compress.tables),
-      static_cast<int>(compress.zeros), compress.pairs, compress.checksum)};
+      static_cast<int>(compress.zeros), compress.pairs, compress.checksum);
 }
 
 }  // namespace gradwire::mpi

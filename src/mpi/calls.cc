@@ -6,6 +6,7 @@
 #include <thread>
 
 #include "base/fail.h"
+#include "base/never_destroyed.h"
 
 namespace gradwire::mpi {
 
@@ -27,6 +28,13 @@ int thread_level() {
   int level = MPI_THREAD_SINGLE;
   MPI_Query_thread(&level);
   return level;
+}
+
+std::unique_lock<std::recursive_mutex> take_turn() {
+  static NeverDestroyed<std::recursive_mutex> mutex;
+  static const bool allows_concurrent_calls = thread_level() == MPI_THREAD_MULTIPLE;
+  if (allows_concurrent_calls) return {};
+  return std::unique_lock(*mutex);
 }
 
 int to_int(std::size_t bytes) {

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <mpi.h>
+#include <mutex>
 
 #include "gradwire/error.h"
 
@@ -23,6 +24,10 @@ void check(int code, const char* call);
 bool is_finalized();
 /// Returns what MPI_Init_thread has provided.
 int thread_level();
+
+/// The threads of several averagers and their caller may all need MPI. Unless it allows concurrent
+/// calls, each holds this lock during a call that does not wait.
+std::unique_lock<std::recursive_mutex> take_turn();
 
 /// A length for MPI; throws `limit`.
 int to_int(std::size_t bytes);

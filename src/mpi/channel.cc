@@ -62,14 +62,19 @@ int channel_key() {
   return key;
 }
 
-/// What cannot be told to peers is an error of this rank alone.
-void check_communicator(MPI_Comm comm) {
-  int initialized = 0, finalized = 0, is_inter = 0;
+// What cannot be told to peers is an error of this rank alone.
+
+void check_running() {
+  int initialized = 0, finalized = 0;
   MPI_Initialized(&initialized);
   MPI_Finalized(&finalized);
   if (!initialized || finalized)
     fail(ErrorKind::invalid_argument, "allreduce: called {}",
          finalized ? "after MPI_Finalize" : "before MPI_Init");
+}
+
+void check_communicator(MPI_Comm comm) {
+  int is_inter = 0;
   if (comm == MPI_COMM_NULL) fail(ErrorKind::invalid_argument, "comm: MPI_COMM_NULL given");
   check(MPI_Comm_test_inter(comm, &is_inter), "MPI_Comm_test_inter");
   if (is_inter) fail(ErrorKind::invalid_argument, "comm: an intercommunicator given");
@@ -97,10 +102,13 @@ Channel::Channel(MPI_Comm comm) {
 }
 
 Channel::~Channel() {
-  if (!is_finalizing) MPI_Comm_free(&group_.comm);
+  if (is_finalizing) return;
+  const auto turn = take_turn();
+  MPI_Comm_free(&group_.comm);
 }
 
 std::shared_ptr<Channel> Channel::of(MPI_Comm comm) {
+  check_running();
   check_communicator(comm);
   const int key = channel_key();
   void* value = nullptr;
@@ -122,9 +130,14 @@ std::shared_ptr<Channel> Channel::of(MPI_Comm comm) {
 }
 
 std::shared_ptr<Channel> Channel::duplicate(MPI_Comm comm) {
-  check_communicator(comm);
-  channel_key();  // so that the destructor knows of MPI_Finalize
-  auto channel = std::make_shared<Channel>(comm);
+  check_running();
+  std::shared_ptr<Channel> channel;
+  {
+    const auto turn = take_turn();
+    check_communicator(comm);
+    channel_key();  // so that the destructor knows of MPI_Finalize
+    channel = std::make_shared<Channel>(comm);
+  }
   channel->wait([&] { return !channel->is_connecting(); });
   if (channel->broken_) throw Error(*channel->broken_);
   return channel;
@@ -136,12 +149,25 @@ bool Channel::is_connecting() {
 }
 
 std::shared_ptr<Operation> Channel::start(Call call) {
+  const auto turn = take_turn();
   const std::lock_guard lock(mutex_);
   if (broken_) throw Error(*broken_);
   user_ = std::this_thread::get_id();
   auto operation = queue_.emplace_back(std::make_shared<Operation>(group_, std::move(call)));
   advance();
   return operation;
+}
+
+void Channel::await_briefing(const Operation& operation) {
+  wait([&] {
+    const std::lock_guard lock(mutex_);
+    return operation.briefing() || operation.is_over();
+  });
+}
+
+void Channel::resolve(Operation& operation, Call call) {
+  const std::lock_guard lock(mutex_);
+  operation.resolve(std::move(call));
 }
 
 ExchangeStats Channel::run(Call call) {
@@ -175,6 +201,7 @@ void Channel::wait(const std::function<bool()>& is_done) {
 }
 
 bool Channel::poll() {
+  const auto turn = take_turn();
   {
     const std::lock_guard lock(mutex_);
     user_ = std::this_thread::get_id();
@@ -256,7 +283,7 @@ void Channel::count_idle_time() {
 void Channel::break_all(const std::string& reason) {
   broken_.emplace(ErrorKind::transport,
                   formatted("{}: {}; the communicator is no longer usable",
-                            queue_.empty() ? "allreduce" : queue_.front()->name(), reason));
+                            queue_.empty() ? "allreduce" : queue_.front()->name().c_str(), reason));
   for (const std::shared_ptr<Operation>& operation : queue_) {
     operation->abandon(*broken_, reason);
     operation->forget(plans_);

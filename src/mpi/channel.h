@@ -29,6 +29,10 @@ class Channel : public std::enable_shared_from_this<Channel> {
 
   const Group& group() const noexcept { return group_; }
   std::shared_ptr<Operation> start(Call call);
+  /// Waits until an operation with the slot kWaits has its briefing, or is over.
+  void await_briefing(const Operation& operation);
+  /// See Operation::resolve.
+  void resolve(Operation& operation, Call call);
   /// Runs a call to its end, and throws its error.
   ExchangeStats run(Call call);
   /// Runs a call without data. Returns the ranks' identities.

@@ -6,6 +6,7 @@
 #include "base/fail.h"
 #include "exchange/protocol/messages.h"
 #include "exchange/protocol/stats.h"
+#include "mpi/reserve.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -38,7 +39,9 @@ bool gathers(Route route, unsigned world) {
 }  // namespace
 
 Operation::Operation(const Group& group, Call call)
-    : group_(group), call_(std::move(call)), streams_(group.comm, group.rank, group.world) {}
+    : group_(group), call_(std::move(call)), streams_(group.comm, group.rank, group.world) {
+  if (call_.slot) attendance_.slots.reserve(group.world);
+}
 
 bool Operation::progress(Plans& plans, std::uint32_t number) {
   const bool starts = !agreement_;
@@ -49,8 +52,10 @@ bool Operation::progress(Plans& plans, std::uint32_t number) {
     throw;
   } catch (const Error& error) {
     if (ended_) throw;
+    if (error.kind() == ErrorKind::limit) release_reserve();
     end(ending_of(error));
   } catch (const std::exception& error) {  // memory
+    release_reserve();
     if (ended_) throw;
     end({Ending::Cause::own, ErrorKind::limit, error.what()});
   }
@@ -59,6 +64,8 @@ bool Operation::progress(Plans& plans, std::uint32_t number) {
 
 bool Operation::move(Plans& plans, std::uint32_t number) {
   bool moved = agreement_->count_votes();
+  if (attendance_.slots.empty()) take_attendance();
+  if (agreement_->is_open()) return await_briefing() || moved;
   if (!ended_ && multiplexer_ == nullptr) moved |= prepare(plans);
   moved |= listen();
   if (!ended_ && multiplexer_ != nullptr) moved |= advance(plans, number);
@@ -69,21 +76,57 @@ bool Operation::move(Plans& plans, std::uint32_t number) {
 }
 
 void Operation::start(Plans& plans, std::uint32_t number) {
-  agreement_.emplace(group_, streams_, plans, number, call_.describe());
+  try {
+    agreement_.emplace(group_, streams_, plans, number, call_.describe(), call_.slot);
+  } catch (const std::bad_alloc&) {
+    call_.error = current_error();
+    agreement_.emplace(group_, streams_, plans, number, call_.describe(), call_.slot);
+  }
+  if (!agreement_->is_open()) refuse();
+  if (!ended_) keep_reserve();
+}
+
+void Operation::refuse() {
   if (const std::optional<Error> error = refusal())
     end({Ending::Cause::arguments, error->kind(), error->what()});
+}
+
+bool Operation::await_briefing() {
+  if (attendance().slots.empty()) return false;
+  if (resolved_ || !attendance().leader()) {
+    if (resolved_) call_ = std::move(*resolved_);
+    agreement_->resolve(call_.describe());
+    refuse();
+    return true;
+  }
+  if (briefing_) return false;
+  if (!arrived_briefing_) arrived_briefing_ = streams_.look_at_any(Tag::briefing);
+  if (arrived_briefing_) briefing_ = streams_.receive_text(*arrived_briefing_);
+  return briefing_.has_value();
+}
+
+/// The leader sends its briefing even after a failure, because those ranks listen to nothing else.
+void Operation::take_attendance() {
+  const std::span<const std::uint64_t> slots = agreement_->slots();
+  attendance_.slots.assign(slots.begin(), slots.end());
+  if (attendance().leader() != group_.rank) return;
+  for (unsigned peer = 0; peer < slots.size(); ++peer) {
+    if (slots[peer] != Attendance::kWaits) continue;
+    streams_.send_whole(Tag::briefing,
+                        {.peer = peer, .bytes = *call_.briefing, .owner = call_.briefing});
+  }
 }
 
 /// Routes depend on the nodes, so a communicator's first call waits until they are known.
 bool Operation::prepare(Plans& plans) {
   if (plans.identities().empty()) return false;
-  if (call_.settings) {
+  if (call_.parcel) relay_.emplace(group_, streams_, *call_.parcel);
+  if (call_.settings && !relay_) {
     end({});
     return true;
   }
   multiplexer_ = &plans.multiplexer(group_);
-  if (call_.lossy == nullptr)
-    buckets_ = &plans.find(call_, agreement_->description(), group_).buckets;
+  if (call_.lossy == nullptr && !call_.settings) buckets_ = &plans.find(call_, group_).buckets;
   return true;
 }
 
@@ -108,12 +151,16 @@ Ending Operation::ending_of(const Error& error) const {
 }
 
 std::size_t Operation::exchanges() const noexcept {
+  if (call_.settings) return 0;
   return call_.lossy == nullptr ? buckets_->size() : 1;
 }
 
 /// One step further, if that is possible.
 bool Operation::advance(const Plans& plans, std::uint32_t number) {
-  bool moved = transfer();
+  // Rank 0 need not wait for the vote to know that it leads.
+  const bool leads = group_.rank == 0 && call_.slot >= Attendance::kActive;
+  bool moved = relay_ && relay_->progress(leads ? std::optional(0U) : attendance().leader());
+  moved |= transfer();
   for (const auto& [ticket, exchange] : running_)
     if (exchange->error()) throw Error(*exchange->error());
   while (std::optional<Segment> segment = multiplexer_->next_send()) {
@@ -128,7 +175,7 @@ bool Operation::advance(const Plans& plans, std::uint32_t number) {
   if (moved) return true;
   if (bucket_ < exchanges() && multiplexer_->has_room()) {
     begin_exchange(number);
-  } else if (running_.empty()) {
+  } else if (running_.empty() && (!relay_ || relay_->is_done())) {
     end({});
   } else {
     return false;
@@ -169,9 +216,10 @@ void Operation::stop() {
 
 /// Says how this rank has ended. What peers have under way to it is still taken.
 void Operation::end(Ending ending) {
-  stop();
   const bool has_flags = call_.flags && ending.cause == Ending::Cause::success;
-  agreement_->end(std::move(ending), has_flags ? call_.flags() : 0);
+  const std::uint32_t flags = has_flags ? call_.flags() : 0;
+  stop();
+  agreement_->end(std::move(ending), flags);
 }
 
 void Operation::forget(Plans& plans) {
@@ -210,6 +258,10 @@ bool Operation::receive_data() {
   bool moved = false;
   while (const std::optional<Arrived> arrived = streams_.look_at_any()) {
     moved = true;
+    if (arrived->tag == Tag::parcel && relay_) {
+      streams_.receive_piece(*arrived);
+      continue;
+    }
     if (arrived->tag != Tag::data) {
       agreement_->talk();
       break;
@@ -227,8 +279,8 @@ bool Operation::drain(unsigned peer) {
     const std::optional<Arrived> arrived =
         begun != texts_.end() ? begun->second : streams_.look(peer);
     if (!arrived) break;
-    if (arrived->tag == Tag::data) {
-      streams_.discard(*arrived);
+    if (arrived->tag == Tag::data || arrived->tag == Tag::parcel) {
+      if (!streams_.discard(*arrived)) break;
       continue;
     }
     texts_.emplace(peer, *arrived);

@@ -10,6 +10,8 @@
 #include <map>
 
 #include "mpi/agreement.h"
+#include "mpi/attendance.h"
+#include "mpi/relay.h"
 
 namespace gradwire::mpi {
 
@@ -28,7 +30,13 @@ class Operation {
   /// After a success, returns the OR of all ranks' Call::flags.
   std::uint32_t flags() const { return agreement_->flags(); }
   bool is_lossy() const noexcept { return call_.lossy != nullptr; }
-  const char* name() const noexcept { return call_.name; }
+  const std::string& name() const noexcept { return call_.name; }
+  /// It is empty unless the call has a slot, and its vote has been counted.
+  const Attendance& attendance() const noexcept { return attendance_; }
+  /// A rank that waits for a briefing gets none if all have joined, and its call then ends.
+  const std::optional<std::string>& briefing() const noexcept { return briefing_; }
+  /// After a briefing, gives the call that this rank follows.
+  void resolve(Call call) { resolved_ = std::move(call); }
   /// Gives the call up, and asks all ranks to answer, so that awaited() can name those that do not.
   void call_roll() { agreement_->call_roll(); }
   std::string awaited() const { return agreement_->awaited(); }
@@ -41,11 +49,14 @@ class Operation {
   bool move(Plans& plans, std::uint32_t number);
   void start(Plans& plans, std::uint32_t number);
   bool prepare(Plans& plans);
+  bool await_briefing();
+  void take_attendance();
 
   // Steps of this rank.
   bool advance(const Plans& plans, std::uint32_t number);
   std::optional<Error> refusal() const;
   Ending ending_of(const Error& error) const;
+  void refuse();
   std::size_t exchanges() const noexcept;
   void begin_exchange(std::uint32_t number);
   bool transfer();
@@ -61,7 +72,12 @@ class Operation {
   Group group_;
   Call call_;
   Streams streams_;
-  std::optional<Agreement> agreement_;              ///< from the start on
+  std::optional<Agreement> agreement_;  ///< from the start on
+  std::optional<Relay> relay_;          ///< of a call with a parcel
+  Attendance attendance_;
+  std::optional<Arrived> arrived_briefing_;
+  std::optional<std::string> briefing_;
+  std::optional<Call> resolved_;
   std::map<unsigned, Arrived> texts_;               ///< by peer: those that are being received
   std::vector<ExchangeBucket>* buckets_ = nullptr;  ///< of calls that are not lossy
   std::size_t bucket_ = 0;                          ///< the next one to start

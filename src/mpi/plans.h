@@ -38,7 +38,7 @@ struct Plan {
 class Plans {
  public:
   /// The plan of such a call; it stays until kMost other ones have been asked for.
-  Plan& find(const Call& call, const Description& description, const Group& group);
+  Plan& find(const Call& call, const Group& group);
   /// Shared by all calls, so that its buffers are reused.
   Multiplexer& multiplexer(const Group& group);
   /// Learns where the ranks are. Call it, if at all, before the first plan or multiplexer.

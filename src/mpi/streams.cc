@@ -1,5 +1,9 @@
 #include "mpi/streams.h"
 
+#include <algorithm>
+
+#include "mpi/reserve.h"
+
 namespace gradwire::mpi {
 namespace {
 
@@ -40,6 +44,10 @@ void Streams::send_to_all(Tag tag, const std::string& text) {
   const auto bytes = std::make_shared<Bytes>(text.begin(), text.end());
   for (unsigned p = 0; p < world_; ++p)
     if (p != rank_) post(Direction::send, {p, *bytes, bytes}, tag, 0, texts_);
+}
+
+void Streams::send_whole(Tag tag, Segment segment) {
+  post(Direction::send, std::move(segment), tag, 0, texts_);
 }
 
 void Streams::send(Segment segment, bool in_fragments) {
@@ -88,9 +96,30 @@ void Streams::receive(Segment segment, const Arrived& arrived) {
   post(Direction::receive, std::move(segment), Tag::data, arrived.later_fragments, transfers);
 }
 
-void Streams::discard(const Arrived& arrived) {
+void Streams::receive_piece(const Arrived& arrived) {
   const auto bytes = std::make_shared<Bytes>(arrived.bytes);
-  receive({arrived.peer, *bytes, bytes}, arrived);
+  post(Direction::receive, {arrived.peer, *bytes, bytes}, Tag::parcel, 0, pieces_);
+}
+
+std::optional<Segment> Streams::take_piece() {
+  if (pieces_.empty()) return std::nullopt;
+  Segment piece = pieces_.front().segment;
+  return take_ended(pieces_) ? std::optional(std::move(piece)) : std::nullopt;
+}
+
+bool Streams::discard(const Arrived& arrived) {
+  // One message at a time leaves the memory of a rank that has run out of it to MPI.
+  is_quiet();
+  if (!std::ranges::all_of(receives_, &Transfers::empty)) return false;
+  try {
+    const auto bytes = std::make_shared<Bytes>(arrived.bytes);
+    post(Direction::receive, {arrived.peer, *bytes, bytes}, arrived.tag, arrived.later_fragments,
+         receives_[arrived.peer]);
+    return true;
+  } catch (const std::bad_alloc&) {
+    if (release_reserve() || !is_quiet()) return false;
+    throw;
+  }
 }
 
 bool Streams::take_ended(Transfers& transfers) {
@@ -109,6 +138,7 @@ bool Streams::is_quiet() {
     is_quiet &= transfers.empty();
   };
   drain(texts_);
+  drain(pieces_);
   for (Transfers& transfers : sends_) drain(transfers);
   for (Transfers& transfers : receives_) drain(transfers);
   return is_quiet;

@@ -18,8 +18,9 @@
 namespace gradwire::mpi {
 
 /// A call's stream is any number of data messages and, only after a failure, one hello and one end.
-/// Every other call uses `odd_hello`.
-enum class Tag : int { hello = 1, data = 2, end = 3, odd_hello = 4 };
+/// Every other call uses `odd_hello`. The pieces of a parcel count as data. A briefing is received
+/// before anything else, wherever it lies in the stream.
+enum class Tag : int { hello = 1, data = 2, end = 3, odd_hello = 4, parcel = 5, briefing = 6 };
 
 /// Over TCP, Open MPI sends more than 64 KiB only after a reply, which queues behind the peer's own
 /// data, so that the two directions take turns. Segments to other hosts may therefore travel in
@@ -51,6 +52,8 @@ class Streams {
         incoming_texts_(world) {}
 
   void send_to_all(Tag tag, const std::string& text);
+  /// Sends a message of which only `is_quiet` tells that it has left.
+  void send_whole(Tag tag, Segment segment);
   void send(Segment segment, bool in_fragments);
   /// True once for each segment that has left, in their order.
   bool take_sent(unsigned peer) { return take_ended(sends_[peer]); }
@@ -65,7 +68,12 @@ class Streams {
   void receive(Segment segment, const Arrived& arrived);
   bool take_received(unsigned peer) { return take_ended(receives_[peer]); }
   bool is_receiving(unsigned peer) const { return !receives_[peer].empty(); }
-  void discard(const Arrived& arrived);
+  /// Starts to receive a piece of a parcel. `take_piece` returns them in order.
+  void receive_piece(const Arrived& arrived);
+  std::optional<Segment> take_piece();
+  /// Drops a data message or a piece. If memory is short, it returns false until other transfers
+  /// have ended.
+  bool discard(const Arrived& arrived);
 
   /// For a rank that has ended: true when all sends and receives have completed.
   bool is_quiet();
@@ -87,7 +95,7 @@ class Streams {
 
   MPI_Comm comm_;
   unsigned rank_, world_;
-  Transfers texts_;
+  Transfers texts_, pieces_;
   std::vector<Transfers> sends_, receives_, incoming_texts_;  ///< by peer
 };
 

@@ -156,7 +156,7 @@ TEST(LossyAverager, RefusesAWrongCheckpointOnAllRanksAndChangesNothing) {
 TEST(LossyAverager, SavesTheDocumentedBytes) {
   if (world_size() > 1) GTEST_SKIP();
   const ParameterInfos model{{.name = "w", .shape = {2, 2}}};
-  Bytes expected{'G', 'W', 'A', 'V', 2, 0, 1, 0, 1, 1, 1, 'w', 0};
+  Bytes expected{'G', 'W', 'A', 'V', 2, 0, 0, 1, 0, 1, 1, 1, 'w', 0};
   expected.resize(expected.size() + 3 + 8 + 1);   // the flags, the trace and no norms
   for (const std::uint8_t zeros : Bytes{9, 1}) {  // the scale and the best ratio
     expected.push_back(zeros);

@@ -1,10 +1,12 @@
 #include "mpi/averager/elements.h"
 
+#include <algorithm>
 #include <array>
 #include <cfloat>
 #include <cmath>
 
 #include "base/numeric/magnitude.h"
+#include "exchange/exact/addition.h"
 #include "feedback/gradient.h"
 #include "lossy/codec/elements.h"
 
@@ -67,6 +69,37 @@ void fill_elements(float value, DType dtype, std::span<std::uint8_t> elements) {
     std::ranges::fill(block, value);
     put_block(block, at, dtype, elements);
   });
+}
+
+void weigh_elements(double factor, DType dtype, std::span<std::uint8_t> elements) {
+  if (factor == 0) {
+    std::ranges::fill(elements, 0);
+  } else if (factor != 1) {
+    exchange::multiply(dtype, elements, factor);
+  }
+}
+
+void convert_elements(ByteSpan from, DType from_dtype, std::span<std::uint8_t> to, DType to_dtype) {
+  const std::size_t from_width = element_size(from_dtype);
+  const std::size_t to_width = element_size(to_dtype);
+  const std::size_t count = from.size() / from_width;
+  Block scratch{};
+  for (std::size_t at = 0; at < count; at += scratch.size()) {
+    const std::span block(scratch.data(), std::min(scratch.size(), count - at));
+    const ByteSpan source = from.subspan(at * from_width, block.size() * from_width);
+    const auto target = to.subspan(at * to_width, block.size() * to_width);
+    if (from_dtype == DType::f64) {
+      for (std::size_t i = 0; i < block.size(); ++i)
+        block[i] = static_cast<float>(load<double>(&source[i * from_width]));
+    } else {
+      lossy::to_floats(source, from_dtype, block);
+    }
+    if (to_dtype == DType::f64) {
+      for (std::size_t i = 0; i < block.size(); ++i) store<double>(&target[i * to_width], block[i]);
+    } else {
+      lossy::from_floats(block, to_dtype, target);
+    }
+  }
 }
 
 bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor,

@@ -14,6 +14,10 @@ std::vector<float> sample_of(ByteSpan elements, DType dtype, std::size_t stride)
 /// Adds the terms times `sign`, and rounds once.
 void add_elements(ByteSpan terms, float sign, DType dtype, std::span<std::uint8_t> sums);
 void fill_elements(float value, DType dtype, std::span<std::uint8_t> elements);
+/// Multiplies floats of any width. A factor of 1 touches nothing, and 0 also replaces NaNs.
+void weigh_elements(double factor, DType dtype, std::span<std::uint8_t> elements);
+/// Converts floats of any width. Values pass through f32, as in PyTorch's casts to 16 bits.
+void convert_elements(ByteSpan from, DType from_dtype, std::span<std::uint8_t> to, DType to_dtype);
 /// Writes the elements times `factor`, over `divisor`. Both sides may be the same memory. Tells
 /// whether all results are finite in their dtype.
 bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor,

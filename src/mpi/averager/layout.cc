@@ -18,6 +18,9 @@ constexpr std::size_t kBucketGrowth = 3;
 constexpr std::size_t kLargestBucketBytes = std::size_t{32} << 20U;
 /// A very large model gets larger buckets, so that Plans can keep the coding plans of them all.
 constexpr std::size_t kMostLargeBuckets = 32;
+/// A tensor with this share of the model starts a bucket, so that it does not wait for the layers
+/// before it, whose gradients come later. Smaller ones are not worth a further bucket's latency.
+constexpr std::size_t kLeadingShare = 5;
 
 }  // namespace
 
@@ -28,8 +31,7 @@ Layout::Layout(std::vector<ParameterInfo> parameters)
                                                   std::plus(), std::mem_fn(&Place::bytes));
   if (total == 0) fail(ErrorKind::invalid_argument, "parameters: none has an element to train");
   // Wider dtypes come first, so that all values are aligned without gaps.
-  for (const DType dtype : {DType::f64, DType::f32, DType::bf16, DType::f16})
-    place(dtype, std::max(kLargestBucketBytes, total / kMostLargeBuckets));
+  for (const DType dtype : {DType::f64, DType::f32, DType::bf16, DType::f16}) place(dtype, total);
   std::ranges::sort(buckets_, {}, [](const Bucket& bucket) { return bucket.parameters.front(); });
   for (std::size_t b = 0; b < buckets_.size(); ++b)
     for (const std::size_t parameter : buckets_[b].parameters) places_[parameter].bucket = b;
@@ -51,12 +53,15 @@ void Layout::measure() {
   }
 }
 
-void Layout::place(DType dtype, std::size_t largest_bucket) {
+void Layout::place(DType dtype, std::size_t total) {
+  const std::size_t largest_bucket = std::max(kLargestBucketBytes, total / kMostLargeBuckets);
+  const std::size_t least_leading = std::max(kFirstBucketBytes, total / kLeadingShare);
   std::size_t target = kFirstBucketBytes;
   bool is_open = false;
   for (std::size_t p = 0; p < parameters_.size(); ++p) {
     if (!parameters_[p].is_trained || parameters_[p].dtype != dtype) continue;
-    if (!is_open) buckets_.push_back({.dtype = dtype, .parameters = {}, .offset = bytes_});
+    if (!is_open || places_[p].bytes >= least_leading)
+      buckets_.push_back({.dtype = dtype, .parameters = {}, .offset = bytes_});
     Bucket& bucket = buckets_.back();
     bucket.parameters.push_back(p);
     bucket.bytes += places_[p].bytes;

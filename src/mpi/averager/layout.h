@@ -53,7 +53,7 @@ class Layout {
   };
 
   void measure();
-  void place(DType dtype, std::size_t largest_bucket);
+  void place(DType dtype, std::size_t total);
 
   std::vector<ParameterInfo> parameters_;
   std::vector<Place> places_;

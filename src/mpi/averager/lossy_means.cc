@@ -114,20 +114,25 @@ void LossyMeans::check_finite(std::size_t parameter, ByteSpan gradient) const {
 }
 
 Call LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
-                              std::span<const std::uint8_t> is_used) {
+                              std::span<const std::uint8_t> is_used, const Weighting& weighting) {
   const Bucket& bucket = layout_->buckets()[index];
-  set_dtype(index, loss_scale_ && bucket.dtype == DType::f16 ? DType::f32 : bucket.dtype);
+  const bool is_widened = bucket.dtype == DType::f16 && (loss_scale_ || !weighting.is_even);
+  set_dtype(index, is_widened ? DType::f32 : bucket.dtype);
   Coded& coded = buckets_.at(index);
   training::Numbers idle;  // It may turn out that no rank has used them.
   for (const std::size_t t : coded.tensors) {
     const std::size_t p = parameters_[t];
     observer_.remove_carried(t, layout_->part_of(buffer, p));
+    if (weighting.factor == 0) std::ranges::fill(layout_->part_of(buffer, p), 0);
     if (!loss_scale_) check_finite(p, layout_->part_of(buffer, p));
     if (is_used[p] == 0) idle.push_back(t);
   }
   const std::span<std::uint8_t> values = values_of(index, buffer);
-  if (loss_scale_ && !scale_elements(bucket.part_of(buffer), bucket.dtype, 1,
-                                     static_cast<float>(*loss_scale_), values, coded.dtype)) {
+  const bool is_finite =
+      (!loss_scale_ && !is_widened && weighting.factor == 1) ||
+      scale_elements(bucket.part_of(buffer), bucket.dtype, static_cast<float>(weighting.factor),
+                     static_cast<float>(loss_scale_.value_or(1)), values, coded.dtype);
+  if (loss_scale_ && !is_finite) {
     overflows_ = true;
     std::ranges::fill(values, 0);
   }
@@ -143,10 +148,12 @@ std::uint32_t LossyMeans::findings(std::size_t last) {
          (own.confirms_scale ? kScaleFlag : 0);
 }
 
-void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer) {
+void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor) {
   const Bucket& bucket = layout_->buckets()[index];
   const Coded& coded = buckets_.at(index);
   const std::span<std::uint8_t> values = values_of(index, buffer);
+  // Residuals of other steps must not be multiplied.
+  if (!loop_.has_state()) weigh_elements(factor, coded.dtype, values);
   // The bucket's own norms are rounded differently on the ranks that have coded a tensor.
   const std::size_t widening = element_size(coded.dtype) / element_size(bucket.dtype);
   training::Norms norms;
@@ -160,6 +167,8 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer) {
   if (loss_scale_) {
     overflows_ |= !scale_elements(values, coded.dtype, static_cast<float>(*loss_scale_), 1,
                                   bucket.part_of(buffer), bucket.dtype);
+  } else if (coded.dtype != bucket.dtype) {
+    convert_elements(values, coded.dtype, bucket.part_of(buffer), bucket.dtype);
   }
   for (const std::size_t t : coded.tensors)
     observer_.add_carried(t, layout_->part_of(buffer, parameters_[t]));

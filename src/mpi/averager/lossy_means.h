@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "mpi/averager/observer.h"
+#include "mpi/averager/weighting.h"
 #include "mpi/call.h"
 #include "training/spec.h"
 
@@ -32,10 +33,10 @@ class LossyMeans {
   /// Returns the call that averages such a bucket. Without a loss scale, it throws invalid_argument
   /// for a gradient that is not finite and that the method would pass on without looking at it.
   Call begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
-                    std::span<const std::uint8_t> is_used);
+                    std::span<const std::uint8_t> is_used, const Weighting& weighting);
   /// See Reducer.
   std::uint32_t findings(std::size_t last);
-  void end_bucket(std::size_t index, std::span<std::uint8_t> buffer);
+  void end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor);
   /// Ends a step whose exchanges have succeeded. Returns why it fails nevertheless, if it does.
   std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
                               std::span<std::uint8_t> buffer);
@@ -74,7 +75,9 @@ class LossyMeans {
   // These describe the current step.
   std::optional<double> loss_scale_;
   bool overflows_ = false;
-  Bytes widened_;  ///< It has an f16 bucket in f32, where its unscaled values do not underflow.
+  /// It has an f16 bucket in f32, where its values neither underflow without the loss scale nor
+  /// overflow with their weight.
+  Bytes widened_;
 };
 
 }  // namespace gradwire::mpi

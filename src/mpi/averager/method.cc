@@ -10,13 +10,17 @@
 namespace gradwire::mpi {
 namespace {
 
-/// Throws unless the checkpoint is that of the same rank, with the same parameters.
+/// Throws unless the checkpoint is that of the same rank.
 void check_owner(const SavedAverager& saved, const SavedAverager& own) {
   if (saved.group.rank != own.group.rank || saved.group.nodes.size() != own.group.nodes.size()) {
     fail(ErrorKind::invalid_argument,
-         "the state is that of rank {} of {}, but this is rank {} of {}; each rank loads its own",
+         "the state is that of rank {} of {}, but this is rank {} of {}; each rank loads its own, "
+         "or all call load_all",
          saved.group.rank, saved.group.nodes.size(), own.group.rank, own.group.nodes.size());
   }
+}
+
+void check_parameters(const SavedAverager& saved, const SavedAverager& own) {
   const auto [theirs, ours] = std::ranges::mismatch(saved.names, own.names);
   if (theirs == saved.names.end() && ours == own.names.end()) return;
   fail(ErrorKind::invalid_argument, "the state has {} where this model trains {}",
@@ -25,6 +29,10 @@ void check_owner(const SavedAverager& saved, const SavedAverager& own) {
 }
 
 }  // namespace
+
+std::string LoadedState::describe() const {
+  return formatted("the state of step {}\n{}", steps, lossy ? lossy->describe() : "");
+}
 
 TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters)
     : spec_(training::TrainingSpec::parse(spec)),
@@ -63,12 +71,17 @@ bool TrainingMethod::allows_any_order() const {
   return !spec_.is_lossy || !reducer_.lossy()->state().spans_model();
 }
 
+bool TrainingMethod::may_have_drifted() const {
+  return spec_.is_lossy && steps_ > 0 && reducer_.lossy()->state().resync_interval() > 0;
+}
+
 // --- the loop ----------------------------------------------------------------------------------
 
 void TrainingMethod::set_optimizer(const OptimizerSettings& settings,
                                    std::optional<std::size_t> parameter) {
   if (parameter) layout_.check_trained(*parameter);
   optimizers_.set(settings, parameter);
+  if (spec_.is_lossy) journal_.set_optimizer(settings, parameter);
 }
 
 SgdSettings TrainingMethod::sgd(std::size_t parameter) {
@@ -94,10 +107,13 @@ void TrainingMethod::set_loss_scale(std::optional<double> scale) {
   if (scale && !(*scale >= FLT_MIN && *scale <= FLT_MAX))
     fail(ErrorKind::invalid_argument, "the loss scale must be above 0 and finite, not {}", *scale);
   loss_scale_ = scale;
+  if (spec_.is_lossy) journal_.set_loss_scale(scale);
 }
 
 void TrainingMethod::watch(std::span<const std::size_t> held) {
-  if (spec_.is_lossy) reducer_.lossy()->observer().watch(held);
+  if (!spec_.is_lossy) return;
+  reducer_.lossy()->observer().watch(held);
+  journal_.watch(held);
 }
 
 bool TrainingMethod::is_awaited(std::size_t parameter) const {
@@ -106,7 +122,7 @@ bool TrainingMethod::is_awaited(std::size_t parameter) const {
 
 void TrainingMethod::note_left(std::span<const SeenGradient> gradients) {
   if (!spec_.is_lossy) return;
-  reducer_.lossy()->observer().note_left(gradients);
+  journal_.note_left(reducer_.lossy()->observer().note_left(gradients));
   // A few weights may move without an optimizer, as those of an embedding with a largest norm do.
   std::ptrdiff_t balance = 0;
   for (const SeenGradient& gradient : gradients)
@@ -115,11 +131,27 @@ void TrainingMethod::note_left(std::span<const SeenGradient> gradients) {
 }
 
 void TrainingMethod::note_applied(std::span<const SeenGradient> gradients) {
-  if (spec_.is_lossy) reducer_.lossy()->observer().note_applied(gradients);
+  if (spec_.is_lossy) journal_.note_applied(reducer_.lossy()->observer().note_applied(gradients));
+}
+
+void TrainingMethod::note_applied(std::vector<Observer::Applied> gradients) {
+  reducer_.lossy()->observer().note_applied(std::move(gradients));
+}
+
+void TrainingMethod::replay(ByteSpan journal, std::span<std::uint8_t> means) {
+  if (!spec_.is_lossy) return;
+  layout_.check_buffer("gradients", means);
+  // What this rank has seen of its own gradients says nothing about the others' loop.
+  reducer_.lossy()->observer().forget_gradients();
+  Journal::replay(journal, *this, means);
+  optimizers_.mark_read();
+  is_stopped_ = false;
 }
 
 void TrainingMethod::discard() {
-  if (spec_.is_lossy) reducer_.lossy()->observer().discard();
+  if (!spec_.is_lossy) return;
+  reducer_.lossy()->observer().discard();
+  journal_.discard();
   optimizers_.mark_read();
   is_stopped_ = false;
 }
@@ -156,15 +188,20 @@ std::optional<Error> TrainingMethod::begin_step() {
 }
 
 std::optional<Error> TrainingMethod::end_step(const Step& step, std::span<std::uint8_t> buffer) {
-  if (!spec_.is_lossy) return step.error();
+  if (!spec_.is_lossy) {
+    if (!step.error()) ++steps_;
+    return step.error();
+  }
   LossyMeans& lossy = *reducer_.lossy();
   if (step.error()) {
     lossy.fail_step();
     return step.error();
   }
   std::optional<Error> refusal = lossy.commit(step.findings(), step.is_used(), buffer);
-  if (!refusal) optimizers_.adapt(lossy, step.is_used());
-  return refusal;
+  if (refusal) return refusal;
+  optimizers_.adapt(lossy, step.is_used());
+  ++steps_;
+  return std::nullopt;
 }
 
 bool TrainingMethod::is_resync_due() const {
@@ -177,6 +214,7 @@ bool TrainingMethod::is_resync_due() const {
 
 SavedAverager TrainingMethod::saved_head() const {
   SavedAverager saved;
+  saved.steps = steps_;
   if (!spec_.is_lossy) return saved;
   saved.group = reducer_.lossy()->group();
   for (const std::size_t p : reducer_.lossy()->parameters())
@@ -196,11 +234,11 @@ Bytes TrainingMethod::save(std::span<const SeenGradient> left) const {
   return bytes;
 }
 
-std::unique_ptr<LossyMeans> TrainingMethod::read(ByteSpan bytes,
-                                                 const std::optional<LocalGroup>& group) const {
+LoadedState TrainingMethod::read(ByteSpan bytes, const std::optional<LocalGroup>& group) const {
   const SavedAverager own = saved_head();
   SavedAverager saved = group ? own : SavedAverager::parse(bytes);
   if (group) {
+    saved.steps.reset();
     saved.group = *group;
     saved.state = bytes;
   }
@@ -209,27 +247,49 @@ std::unique_ptr<LossyMeans> TrainingMethod::read(ByteSpan bytes,
          "the state was saved under a lossless spec; to go on with {}, load no state", spec_.text);
   }
   if (!spec_.is_lossy) {
-    if (saved.state.empty()) return nullptr;
+    if (saved.state.empty()) return {.steps = saved.steps.value_or(0), .lossy = nullptr};
     fail(ErrorKind::invalid_argument,
          "the state is that of a lossy method, whose residuals {} would lose; to go on without "
          "them, load no state",
          spec_.text);
   }
   check_owner(saved, own);
+  check_parameters(saved, own);
   auto lossy = std::make_unique<LossyMeans>(spec_, layout_, saved.group);
   lossy->state().load(saved.state);
   lossy->loop().load(saved.history);
-  return lossy;
+  const std::uint64_t steps = saved.steps.value_or(lossy->state().step());
+  return {.steps = steps, .lossy = std::move(lossy)};
 }
 
-void TrainingMethod::resume(std::unique_ptr<LossyMeans> loaded) {
-  if (!loaded) return;
+LoadedState TrainingMethod::read(const SavedJob& job, unsigned rank,
+                                 const std::vector<std::uint32_t>& nodes) const {
+  if (job.ranks == 0) fail(ErrorKind::invalid_argument, "saved: no state is given");
+  {
+    const Bytes bytes = job.read(rank % job.ranks);
+    const SavedAverager saved = SavedAverager::parse(bytes);
+    if (!spec_.is_lossy || saved.state.empty()) {
+      for (std::size_t other = rank + nodes.size(); other < job.ranks; other += nodes.size()) {
+        if (SavedAverager::parse(job.read(static_cast<unsigned>(other))).steps != saved.steps)
+          fail(ErrorKind::invalid_argument, "states {} and {} are of different steps", rank, other);
+      }
+      return read(bytes, std::nullopt);
+    }
+    check_parameters(saved, saved_head());
+  }
+  const std::vector<LossyTensor> tensors = tensors_of(layout_, reducer_.lossy()->parameters());
+  return read(reshard(job, spec_.text, tensors, rank, nodes), std::nullopt);
+}
+
+void TrainingMethod::resume(LoadedState loaded) {
+  steps_ = loaded.steps;
+  if (!loaded.lossy) return;
   // The residuals lie where the saved group has put them, so the resumed job keeps that group.
-  if (loaded->group().nodes != group_nodes_)
+  if (loaded.lossy->group().nodes != group_nodes_)
     advice_.warn("the checkpoint groups the ranks differently, which may be slower");
   optimizers_.reset();
   is_stopped_ = false;
-  reducer_.set_lossy(std::move(loaded));
+  reducer_.set_lossy(std::move(loaded.lossy));
 }
 
 }  // namespace gradwire::mpi

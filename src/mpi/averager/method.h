@@ -3,11 +3,21 @@
 #pragma once
 
 #include "gradwire/nodes.h"
+#include "mpi/averager/journal.h"
 #include "mpi/averager/optimizers.h"
-#include "mpi/averager/saved_averager.h"
+#include "mpi/averager/resharding.h"
 #include "mpi/averager/step.h"
 
 namespace gradwire::mpi {
+
+/// A checkpoint that has been read, but does not yet replace the state.
+struct LoadedState {
+  /// Returns what all ranks must share.
+  std::string describe() const;
+
+  std::uint64_t steps = 0;
+  std::unique_ptr<LossyMeans> lossy;  ///< It is null under a lossless spec.
+};
 
 class TrainingMethod {
  public:
@@ -27,6 +37,11 @@ class TrainingMethod {
   const Layout& layout() const noexcept { return layout_; }
   Reducer& reducer() noexcept { return reducer_; }
   training::Advice& advice() noexcept { return advice_; }
+  Journal& journal() noexcept { return journal_; }
+  /// Returns the number of successful steps, including those before a checkpoint.
+  std::uint64_t steps() const noexcept { return steps_; }
+  /// Tells whether the method itself may have made the ranks' weights differ.
+  bool may_have_drifted() const;
   /// Tells whether the results are the same for any order of the buckets.
   bool allows_any_order() const;
 
@@ -39,7 +54,10 @@ class TrainingMethod {
   bool is_awaited(std::size_t parameter) const;
   void note_left(std::span<const SeenGradient> gradients);
   void note_applied(std::span<const SeenGradient> gradients);
+  void note_applied(std::vector<Observer::Applied> gradients);
   void discard();
+  /// Takes another rank's journal in place of those calls. See Journal::replay.
+  void replay(ByteSpan journal, std::span<std::uint8_t> means);
   std::vector<std::string> take_warnings();
 
   /// Returns why the step must fail, if it must.
@@ -50,9 +68,11 @@ class TrainingMethod {
   bool is_resync_due() const;
 
   Bytes save(std::span<const SeenGradient> left) const;
-  /// Reads a checkpoint, which does not yet replace the state. It is null under a lossless spec.
-  std::unique_ptr<LossyMeans> read(ByteSpan bytes, const std::optional<LocalGroup>& group) const;
-  void resume(std::unique_ptr<LossyMeans> loaded);
+  LoadedState read(ByteSpan bytes, const std::optional<LocalGroup>& group) const;
+  /// Reads this rank's share of another job's states.
+  LoadedState read(const SavedJob& job, unsigned rank,
+                   const std::vector<std::uint32_t>& nodes) const;
+  void resume(LoadedState loaded);
 
  private:
   SavedAverager saved_head() const;
@@ -62,6 +82,8 @@ class TrainingMethod {
   Layout layout_;
   Reducer reducer_;
   Optimizers optimizers_;
+  Journal journal_;
+  std::uint64_t steps_ = 0;
   std::optional<double> loss_scale_;
   /// The loop has changed the weights without the settings that the method needs.
   bool is_stopped_ = false;

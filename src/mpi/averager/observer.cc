@@ -81,13 +81,20 @@ std::vector<training::Sight> Observer::sights_of(std::span<const SeenGradient> g
   return sights;
 }
 
-void Observer::note_left(std::span<const SeenGradient> gradients) {
+std::vector<SeenGradient> Observer::note_left(std::span<const SeenGradient> gradients) {
   const std::vector<training::Sight> sights = sights_of(gradients);
   for (const std::size_t t : loop_->look(sights))
     loop_->note_cleared(t, std::exchange(last_[t], {}));
   std::map<std::size_t, ByteSpan> values;
   for (const SeenGradient& gradient : gradients) values[gradient.parameter] = gradient.values;
+  std::vector<SeenGradient> awaited;
   for (const auto& [t, size, has_moved] : sights) {
+    awaited.push_back({
+        .parameter = (*parameters_)[t],
+        .exists = size.has_value(),
+        .norm = size,
+        .has_moved = has_moved,
+    });
     const ByteSpan own = values[(*parameters_)[t]];
     if (size.value_or(0) == 0) {
       carried_.erase(t);
@@ -96,27 +103,44 @@ void Observer::note_left(std::span<const SeenGradient> gradients) {
     }
   }
   has_looked_ = true;
+  return awaited;
 }
 
-void Observer::note_applied(std::span<const SeenGradient> gradients) {
+std::vector<Observer::Applied> Observer::note_applied(std::span<const SeenGradient> gradients) {
+  std::vector<Applied> applied;
+  for (const SeenGradient& gradient : gradients) {
+    checked(gradient);
+    applied.push_back({.parameter = gradient.parameter, .exists = gradient.exists, .sample = {}});
+  }
+  apply(applied, gradients);
+  return applied;
+}
+
+void Observer::apply(std::vector<Applied>& gradients, std::span<const SeenGradient> seen) {
   training::Numbers given;
   training::Numbers missing;
-  std::vector<const SeenGradient*> seen(parameters_->size());
-  for (const SeenGradient& gradient : gradients) {
-    const std::optional<std::size_t> t = checked(gradient);
+  std::vector<std::size_t> places(parameters_->size());
+  for (std::size_t i = 0; i < gradients.size(); ++i) {
+    const std::optional<std::size_t> t = tensors_.at(gradients[i].parameter);
     if (!t) continue;
-    (gradient.exists ? given : missing).push_back(*t);
-    seen[*t] = &gradient;
+    (gradients[i].exists ? given : missing).push_back(*t);
+    places[*t] = i;
   }
   const training::Numbers stepping = loop_->begin_step(given, missing);
   std::vector<training::Sums::Sample> samples;
-  for (const std::size_t t : loop_->cleared(stepping))
-    samples.push_back({.tensor = t, .applied = sample(t, seen[t]->values), .last = last_[t]});
+  for (const std::size_t t : loop_->cleared(stepping)) {
+    Applied& gradient = gradients[places[t]];
+    if (!seen.empty()) gradient.sample = sample(t, seen[places[t]].values);
+    samples.push_back({.tensor = t, .applied = gradient.sample, .last = last_[t]});
+  }
   loop_->note_sums(samples);
   training::Norms norms;
   for (const std::size_t t : stepping) {
-    if (loop_->has_state()) norms.emplace_back(t, size_of(t, *seen[t]));
     carried_.erase(t);
+    if (!loop_->has_state()) continue;
+    Applied& gradient = gradients[places[t]];
+    if (!seen.empty()) gradient.norm = size_of(t, seen[places[t]]);
+    norms.emplace_back(t, gradient.norm);
   }
   loop_->note_applied(norms);
   if (is_watching_) loop_->end_step();  // Otherwise the loop may still call `discard`.

@@ -10,6 +10,14 @@ namespace gradwire::mpi {
 
 class Observer {
  public:
+  /// All that the loop has needed of a gradient that the optimizer got.
+  struct Applied {
+    std::size_t parameter = 0;
+    bool exists = true;
+    double norm = 0;
+    std::vector<float> sample;
+  };
+
   /// `parameters` has the number of each of the loop's tensors. The arguments must outlive it.
   Observer(const Layout& layout, const std::vector<std::size_t>& parameters, training::Loop& loop);
 
@@ -20,8 +28,11 @@ class Observer {
   void watch(std::span<const std::size_t> held);
   bool is_awaited(std::size_t parameter) const;
   std::vector<training::Sight> sights_of(std::span<const SeenGradient> gradients) const;
-  void note_left(std::span<const SeenGradient> gradients);
-  void note_applied(std::span<const SeenGradient> gradients);
+  /// Returns the awaited ones, with norms in place of their values.
+  std::vector<SeenGradient> note_left(std::span<const SeenGradient> gradients);
+  std::vector<Applied> note_applied(std::span<const SeenGradient> gradients);
+  /// Takes what that has returned on another rank.
+  void note_applied(std::vector<Applied> gradients) { apply(gradients, {}); }
   void discard();
 
   /// A loop that is not watched has applied all that it has not discarded.
@@ -43,6 +54,8 @@ class Observer {
   std::optional<std::size_t> checked(const SeenGradient& gradient) const;
   double size_of(std::size_t t, const SeenGradient& gradient) const;
   std::vector<float> sample(std::size_t t, ByteSpan values) const;
+  /// Fills in what the loop needs from `seen`, if that has an entry for each of `gradients`.
+  void apply(std::vector<Applied>& gradients, std::span<const SeenGradient> seen);
 
   const Layout* layout_;
   const std::vector<std::size_t>* parameters_;

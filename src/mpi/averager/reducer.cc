@@ -1,58 +1,60 @@
 #include "mpi/averager/reducer.h"
 
 #include <algorithm>
-#include <array>
 
-#include "lossy/codec/elements.h"
+#include "mpi/averager/elements.h"
 
 namespace gradwire::mpi {
-namespace {
-
-/// Converts floats of any width. Values pass through f32, as in PyTorch's casts to 16 bits.
-void convert(ByteSpan from, DType from_dtype, std::span<std::uint8_t> to, DType to_dtype) {
-  const std::size_t from_width = element_size(from_dtype);
-  const std::size_t to_width = element_size(to_dtype);
-  const std::size_t count = from.size() / from_width;
-  std::array<float, 2048> scratch{};
-  for (std::size_t at = 0; at < count; at += scratch.size()) {
-    const std::span block(scratch.data(), std::min(scratch.size(), count - at));
-    const ByteSpan source = from.subspan(at * from_width, block.size() * from_width);
-    const auto target = to.subspan(at * to_width, block.size() * to_width);
-    if (from_dtype == DType::f64) {
-      for (std::size_t i = 0; i < block.size(); ++i)
-        block[i] = static_cast<float>(load<double>(&source[i * from_width]));
-    } else {
-      lossy::to_floats(source, from_dtype, block);
-    }
-    if (to_dtype == DType::f64) {
-      for (std::size_t i = 0; i < block.size(); ++i) store<double>(&target[i * to_width], block[i]);
-    } else {
-      lossy::from_floats(block, to_dtype, target);
-    }
-  }
-}
-
-}  // namespace
 
 Call Reducer::begin(std::size_t index, std::span<std::uint8_t> buffer,
-                    std::span<const std::uint8_t> is_used) {
+                    std::span<const std::uint8_t> is_used, const Weighting& weighting) {
+  if (is_lossy(index)) return lossy_->begin_bucket(index, buffer, is_used, weighting);
   const Bucket& bucket = layout_->buckets()[index];
   const std::span<std::uint8_t> data = bucket.part_of(buffer);
-  if (lossy_ && lossy_->takes(index)) return lossy_->begin_bucket(index, buffer, is_used);
   const DType dtype = sent_dtype(bucket);
+  if (bucket.dtype == DType::f16) {
+    if (weighting.factor == 0) std::ranges::fill(data, 0);
+    copy_.assign(data.begin(), data.end());
+  }
+  weigh_elements(weighting.factor, bucket.dtype, data);
   if (dtype == bucket.dtype) return lossless_call(bucket, dtype, data.data());
-  rounded_.resize(bucket.bytes / element_size(bucket.dtype) * element_size(dtype));
-  convert(data, bucket.dtype, rounded_, dtype);
-  return lossless_call(bucket, dtype, rounded_.data());
+  copy_.resize(bucket.bytes / element_size(bucket.dtype) * element_size(dtype));
+  convert_elements(data, bucket.dtype, copy_, dtype);
+  return lossless_call(bucket, dtype, copy_.data());
 }
 
-void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer) const {
+std::span<std::uint8_t> Reducer::sent_values(const Bucket& bucket, std::span<std::uint8_t> buffer) {
+  return sent_dtype(bucket) == bucket.dtype ? bucket.part_of(buffer) : copy_;
+}
+
+bool Reducer::needs_repair(std::size_t index, std::span<std::uint8_t> buffer) {
   const Bucket& bucket = layout_->buckets()[index];
-  if (lossy_ && lossy_->takes(index)) {
-    lossy_->end_bucket(index, buffer);
-  } else if (const DType dtype = sent_dtype(bucket); dtype != bucket.dtype) {
-    convert(rounded_, dtype, bucket.part_of(buffer), bucket.dtype);
+  return !is_lossy(index) && sent_dtype(bucket) == DType::f16 &&
+         HalfOverflows::are_in(sent_values(bucket, buffer));
+}
+
+Call Reducer::begin_repair(std::size_t index, std::span<std::uint8_t> buffer,
+                           const Weighting& weighting) {
+  const Bucket& bucket = layout_->buckets()[index];
+  const ByteSpan data = bucket.part_of(buffer);
+  if (bucket.dtype == DType::f16)
+    return overflows_.begin(data, copy_, DType::f16, weighting.factor);
+  return overflows_.begin(copy_, data, bucket.dtype, 1);
+}
+
+void Reducer::end_repair(std::size_t index, std::span<std::uint8_t> buffer) {
+  overflows_.end(sent_values(layout_->buckets()[index], buffer));
+}
+
+void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const {
+  if (is_lossy(index)) {
+    lossy_->end_bucket(index, buffer, factor);
+    return;
   }
+  const Bucket& bucket = layout_->buckets()[index];
+  if (const DType dtype = sent_dtype(bucket); dtype != bucket.dtype)
+    convert_elements(copy_, dtype, bucket.part_of(buffer), bucket.dtype);
+  weigh_elements(factor, bucket.dtype, bucket.part_of(buffer));
 }
 
 Call Reducer::lossless_call(const Bucket& bucket, DType dtype, void* data) const {

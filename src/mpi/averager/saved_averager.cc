@@ -85,6 +85,7 @@ Bytes SavedAverager::head() const {
   ByteWriter out(bytes);
   out.u32(kAveragerMagic);
   out.u8(kAveragerVersion);
+  out.varint(steps.value_or(0));
   out.varint(group.rank);
   out.varint(group.nodes.size());
   for (const std::uint32_t node : group.nodes) out.varint(node);
@@ -114,6 +115,7 @@ SavedAverager SavedAverager::parse(ByteSpan bytes) {
   };
   // The lists grow with the bytes that are read, so a damaged count allocates nothing.
   SavedAverager saved;
+  if (version != kVersionWithoutHistory) saved.steps = in.varint("steps");
   saved.group.rank = u32("rank");
   for (std::uint32_t n = u32("ranks"); n > 0; --n) saved.group.nodes.push_back(u32("node"));
   saved.group.slices = u32("slices");

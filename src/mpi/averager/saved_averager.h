@@ -17,7 +17,9 @@ struct SavedAverager {
   /// Returns all that precedes `state`.
   Bytes head() const;
 
-  /// It has no nodes under a lossless spec, and the other members are then empty too.
+  /// These count the successful steps of the whole run. Version 1 has none.
+  std::optional<std::uint64_t> steps;
+  /// It has no nodes under a lossless spec, and the later members are then empty too.
   LocalGroup group;
   std::vector<std::string> names;  ///< It has an entry for each of the group's coders.
   training::History history;

@@ -1,0 +1,61 @@
+// What is behind a GradientAverager: it runs the steps and the other collectives.
+#pragma once
+
+#include "mpi/averager/method.h"
+#include "mpi/averager/step_thread.h"
+
+namespace gradwire::mpi {
+
+/// See GradientAverager for the functions that it shares with that.
+class GradientAverager::State {
+ public:
+  State(MPI_Comm comm, std::string_view spec, std::vector<ParameterInfo> parameters);
+  ~State();
+  State(const State&) = delete;
+  State& operator=(const State&) = delete;
+  State(State&&) = delete;
+  State& operator=(State&&) = delete;
+
+  TrainingMethod& method() const noexcept { return *method_; }
+  const Layout& layout() const noexcept { return method_->layout(); }
+  Replicas& replicas() noexcept { return replicas_; }
+  /// Returns the team for a collective, and throws if none can be made now.
+  Team& team(const char* call);
+  const AveragerStats& stats() const noexcept { return stats_; }
+  bool is_first_rank() const noexcept { return team_.rank() == 0; }
+  bool is_used(std::size_t parameter) const { return is_used_[parameter]; }
+  bool needs_resync() const noexcept { return needs_resync_; }
+  void check_between_steps(const char* call) const;
+
+  void begin(FlatBuffer gradients, std::optional<std::uint64_t> samples, bool overlaps);
+  void ready(std::size_t parameter, bool is_used);
+  void finish(std::optional<std::string_view> failure);
+  void average(FlatBuffer gradients, std::optional<std::uint64_t> samples);
+  void resync(std::span<std::uint8_t> weights);
+  std::optional<int> join(std::span<std::uint8_t> gradients);
+  /// `read` returns this rank's state.
+  void load(const char* call, const std::function<LoadedState()>& read);
+  void load(const char* call, const SavedJob& job);
+
+ private:
+  void start_thread();
+  void make_step(std::optional<std::uint64_t> samples);
+  void run_to_end();
+  void count(const ExchangeStats& sent);
+  void follow_step(ByteSpan details, std::span<std::uint8_t> gradients);
+
+  std::unique_ptr<TrainingMethod> method_;
+  Team team_;
+  Replicas replicas_;
+  std::uint64_t plain_bytes_ = 0;   ///< A step would send these without compression.
+  std::vector<std::size_t> order_;  ///< The next step exchanges the buckets in this order.
+  std::vector<bool> is_used_;
+  bool has_several_nodes_ = false;
+  bool needs_resync_ = false;
+  AveragerStats stats_;
+  std::span<std::uint8_t> gradients_;
+  std::unique_ptr<Step> step_;
+  std::unique_ptr<StepThread> thread_;
+};
+
+}  // namespace gradwire::mpi

@@ -1,0 +1,31 @@
+#include "mpi/reserve.h"
+
+#include <atomic>
+#include <new>
+
+namespace gradwire::mpi {
+namespace {
+
+/// This covers several messages, and what MPI and the allocator take in one piece.
+constexpr std::size_t kReserveBytes = std::size_t{8} << 20U;
+
+std::atomic<void*>& reserved_block() {
+  static std::atomic<void*> block = nullptr;
+  return block;
+}
+
+}  // namespace
+
+void keep_reserve() noexcept {
+  if (reserved_block().load() != nullptr) return;
+  ::operator delete(reserved_block().exchange(::operator new(kReserveBytes, std::nothrow)));
+}
+
+bool release_reserve() noexcept {
+  void* const block = reserved_block().exchange(nullptr);
+  const bool was_kept = block != nullptr;
+  ::operator delete(block);
+  return was_kept;
+}
+
+}  // namespace gradwire::mpi
