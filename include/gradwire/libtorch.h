@@ -189,7 +189,7 @@ class DataParallel {
     std::optional<std::string> failure;
     const auto attempt = [&](const std::function<void()>& work) {
       try {
-        return failure ? void() : work();
+        if (!failure) work();
       } catch (const c10::Error& error) {
         failure = error.what_without_backtrace();
         cause = std::current_exception();
@@ -225,6 +225,11 @@ class DataParallel {
     show_warnings();
   }
 
+  void average_gradients() {
+    const BackwardOptions options;
+    exchange(options, [&] { passes_.run(torch::Tensor(), options); });
+  }
+
   /// Only a loop that writes gradients after `backward` pays for a further message.
   bool needs_exchange(Chosen chosen, std::span<const std::size_t> held) {
     passes_.renew_hooks();
@@ -252,7 +257,7 @@ class DataParallel {
         const torch::AutoGradMode enabled(true);
         loss = closure();
       }
-      if (needs_exchange(chosen, held)) exchange({}, [&] { passes_.run({}, {}); });
+      if (needs_exchange(chosen, held)) average_gradients();
       served_.insert(chosen.begin(), chosen.end());
       means_.note_applied(held);
       return mean_loss(loss);

@@ -5,6 +5,7 @@
 #include <random>
 
 #include <sys/resource.h>
+#include <torch/csrc/jit/runtime/graph_executor.h>
 
 #include "testing.h"
 
@@ -44,7 +45,9 @@ double distance(const Tensor& found, const Tensor& expected) {
 /// Makes DataParallel's calls, or without a spec those of a single process.
 class Driver {
  public:
-  explicit Driver(const char* spec) : spec_(spec) { torch::manual_seed(spec ? rank() : 0); }
+  explicit Driver(const char* spec) : spec_(spec) {
+    torch::manual_seed(spec != nullptr ? rank() : 0);
+  }
 
   void start(const std::vector<Part>& parts) {
     if (spec_ != nullptr) parallel_ = std::make_unique<DataParallel>(parts, MPI_COMM_WORLD, spec_);
@@ -118,6 +121,8 @@ Result gan(Driver& driver, int steps) {
 
 /// One bare tensor is listed, and only the optimizer has the other.
 Result script_with_head(Driver& driver, int steps) {
+  // The stand-in cannot load the kernels that TorchScript would fuse.
+  const torch::jit::GraphOptimizerEnabledGuard may_fuse(device().is_cpu());
   torch::jit::Module backbone("Backbone");
   const Tensor inner = weight_of({32, 64});
   backbone.register_parameter("inner", inner, /*is_buffer=*/false);
@@ -223,9 +228,9 @@ Result uneven_data(Driver& driver, int steps) {
   for (int step = 0; step < steps; ++step) {
     const int place = step % 5;
     const auto start = [&](int of) { return of == world() ? kBatch : of * (place % 3) * 3; };
-    const Tensor x =
-        parallel ? whole_batch(step).slice(0, place < 3 ? start(rank()) : 0, start(rank() + 1))
-                 : whole_batch(step);
+    const Tensor x = parallel != nullptr ? whole_batch(step).slice(0, place < 3 ? start(rank()) : 0,
+                                                                   start(rank() + 1))
+                                         : whole_batch(step);
     if (parallel == nullptr || place < 3 || is_last_rank()) {
       const auto samples = static_cast<std::uint64_t>(x.size(0));
       const Tensor loss = net.loss(x);
@@ -234,7 +239,7 @@ Result uneven_data(Driver& driver, int steps) {
       driver.step(optimizer);
       const auto own = loss.item<double>();
       optimizer.param_groups()[0].options().set_lr(
-          0.1 + (parallel ? parallel->mean(own, samples) : own) / 10);
+          0.1 + (parallel != nullptr ? parallel->mean(own, samples) : own) / 10);
     }
     if (parallel != nullptr && place == 4) parallel->join();
   }
@@ -514,7 +519,7 @@ TEST(Replicas, StayEqualUnderAnOptimizerOfTheProgramsOwn) {
 
 TEST(Replicas, StopSoonAfterOneRankIsDisturbed) {
   if (world() == 1) GTEST_SKIP();
-  for (unsigned seed = 0; seed < (device().is_cpu() ? 8 : 2); ++seed) {
+  for (unsigned seed = 0; seed < (device().is_cpu() ? 8U : 2U); ++seed) {
     std::mt19937 random(seed);
     const int step = 1 + static_cast<int>(random() % 30);
     const bool is_culprit = static_cast<int>(random() % 12) % world() == rank();

@@ -19,10 +19,8 @@ class AccumulatorHooks {
   /// The weight must be a leaf that requires a gradient.
   AccumulatorHooks(const at::Tensor& weight, Callback before, Callback after)
       : accumulator_(torch::autograd::impl::grad_accumulator(weight)),
-        after_(accumulator_->add_post_hook(std::make_unique<After>(std::move(after)))) {
-    accumulator_->add_pre_hook(std::make_unique<Before>(std::move(before)));
-    before_ = accumulator_->pre_hooks().back().get();
-  }
+        after_(accumulator_->add_post_hook(std::make_unique<After>(std::move(after)))),
+        before_(add_before(std::move(before))) {}
 
   ~AccumulatorHooks() {
     accumulator_->del_post_hook(after_);
@@ -60,10 +58,15 @@ class AccumulatorHooks {
     Callback call;
   };
 
+  const torch::autograd::FunctionPreHook* add_before(Callback callback) {
+    accumulator_->add_pre_hook(std::make_unique<Before>(std::move(callback)));
+    return accumulator_->pre_hooks().back().get();
+  }
+
   /// A weight does not keep its accumulator alive. The type of pointer depends on the release.
   decltype(torch::autograd::impl::grad_accumulator(at::Tensor())) accumulator_;
   std::uintptr_t after_;
-  const torch::autograd::FunctionPreHook* before_ = nullptr;
+  const torch::autograd::FunctionPreHook* before_;
 };
 
 }  // namespace gradwire::mpi::detail

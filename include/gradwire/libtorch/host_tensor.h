@@ -51,9 +51,12 @@ class HostTensor {
         without_repeats(tensor_.variable_data()).copy_(values_);
     } else if (!has_form || other_values.data() == values().data() || !have_same(other_values)) {
       const torch::Tensor other = build(other_form, other_values, tensor_.device());
-      if (other.layout() == torch::kStrided || other.is_sparse()) return tensor_.set_data(other);
       const torch::NoGradGuard no_grad;
-      tensor_.resize_as_sparse_(other).copy_(other);  // `set_data` ignores compressed layouts.
+      if (other.layout() == torch::kStrided || other.is_sparse()) {
+        tensor_.set_data(other);
+      } else {  // `set_data` ignores compressed layouts.
+        tensor_.resize_as_sparse_(other).copy_(other);
+      }
     }
   }
 

@@ -115,7 +115,7 @@ class Means {
 
   /// LibTorch's optimizers leave a weight's version unchanged, so values are compared.
   torch::Tensor sample_of(std::size_t number) const {
-    const auto share = (std::int64_t{1} << 18U) / std::ssize(records_);
+    const auto share = static_cast<std::int64_t>((std::size_t{1} << 18U) / records_.size());
     return (*parameters_)[number].flat_weights().slice(0, 0, std::max<std::int64_t>(share, 1024));
   }
 

@@ -100,6 +100,7 @@ class Model {
   /// The parameters come first. The other entries only make the ranks compare what they name.
   std::vector<ParameterInfo> describe() const {
     std::vector<ParameterInfo> infos;
+    infos.reserve(parameters_.size());
     for (const Parameter& parameter : parameters_) infos.push_back(parameter.info());
     const auto compare = [&](const std::string& label, const torch::Tensor& tensor) {
       infos.push_back({

@@ -105,9 +105,11 @@ class Optimizers {
           if (!number || !averager_->is_awaited(*number) ||
               !differs(settings_of(*optimizer, group.options(), weight), *number))
             continue;
-          passed_over_.push_back({.optimizer = optimizer,
-                                  .number = *number,
-                                  .progress = progress_of(*optimizer, weight)});
+          passed_over_.push_back({
+              .optimizer = optimizer,
+              .number = *number,
+              .progress = progress_of(*optimizer, weight),
+          });
         }
       }
     }

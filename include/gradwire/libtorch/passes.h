@@ -134,7 +134,7 @@ class Passes {
     if (!gradient.defined()) return;
     record.is_touched = true;
     if (!is_in_pass_) return;
-    if (++record.pass.arrived == record.expected) return send(number);
+    if (++record.pass.arrived == record.expected) send(number);
     if (record.pass.is_sent) return;
     if (record.pass.arrived > 1) std::erase(arrivals_, number);
     arrivals_.push_back(number);

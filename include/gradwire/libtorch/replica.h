@@ -6,7 +6,7 @@
 #include "gradwire/libtorch/host_tensor.h"
 #include "gradwire/libtorch/model.h"
 #include "gradwire/libtorch/optimizer_state.h"
-#include "gradwire/libtorch/parcel.h"
+#include "gradwire/libtorch/pieces.h"
 
 namespace gradwire::mpi::detail {
 
@@ -76,7 +76,7 @@ class Replica {
       if (parameters[i].is_trained) parameters[i].weight.copy_(part(i));
   }
 
-  /// The model's bytes are a parcel of the step in decimal, the description, each tensor's form
+  /// The model's bytes are these pieces: the step in decimal, the description, each tensor's form
   /// and values, and each optimizer's archive.
   void save(const std::filesystem::path& folder, std::uint64_t step,
             std::span<const SeenGradient> left) {
@@ -92,7 +92,7 @@ class Replica {
       for (const torch::optim::Optimizer* optimizer : model_->optimizers())
         optimizers.push_back(save_optimizer(*optimizer));
       pieces.insert(pieces.end(), optimizers.begin(), optimizers.end());
-      model = pack_parcel(pieces);
+      model = pack_pieces(pieces);
       return "step " + number;
     });
     averager_->save_checkpoint(folder, model, left);
@@ -103,7 +103,7 @@ class Replica {
     if (!model) return std::nullopt;
     std::uint64_t step = 0;
     agree("load_checkpoint", [&] {
-      const std::vector<Bytes> pieces = unpack_parcel(*model);
+      const std::vector<Bytes> pieces = unpack_pieces(*model);
       TORCH_CHECK(pieces.size() >= 2, folder, " was not saved by DataParallel");
       check_same_model(folder, {pieces[1].begin(), pieces[1].end()});
       step = std::stoull(std::string(pieces[0].begin(), pieces[0].end()));
@@ -164,13 +164,13 @@ class Replica {
         sizes.push_back(std::to_string(tensor.values().size()));
         pieces.insert(pieces.end(), {tensor.form(), as_bytes(sizes.back())});
       }
-      plan = pack_parcel(pieces);
+      plan = pack_pieces(pieces);
       std::string names;
       for (const auto& item : named) names += item.first + "\n";
       return names;
     });
     plan = averager_->broadcast_bytes(name, std::move(plan), root);
-    const std::vector<Bytes> pieces = unpack_parcel(plan);
+    const std::vector<Bytes> pieces = unpack_pieces(plan);
     std::vector<std::vector<std::uint8_t>> others(tensors.size());
     std::vector<FlatBuffer> parts;
     for (std::size_t i = 0; i < tensors.size(); ++i) {
