@@ -70,7 +70,7 @@ bool Operation::move(Plans& plans, std::uint32_t number) {
   moved |= listen();
   if (!ended_ && multiplexer_ != nullptr) moved |= advance(plans, number);
   if (!agreement_->is_settled() || !streams_.is_quiet()) return moved;
-  error_ = agreement_->verdict(call_.name);
+  error_ = agreement_->verdict();
   over_ = true;
   return true;
 }

@@ -212,7 +212,12 @@ std::optional<int> GradientAverager::State::join(std::span<std::uint8_t> gradien
     while (const std::optional<Team::Briefing> briefing = team_.listen()) {
       has_followed = true;
       try {
-        if (briefing->task == Team::Task::step) {
+        if (gradients.size() != layout().bytes() || gradients.data() == nullptr) {
+          const std::string reason =
+              formatted("gradients: {} bytes given, but the parameters have {}", gradients.size(),
+                        layout().bytes());
+          team_.run({.name = "join", .error = Error(ErrorKind::transport, reason)});
+        } else if (briefing->task == Team::Task::step) {
           follow_step(briefing->details, gradients);
         } else if (briefing->task == Team::Task::resync) {
           needs_resync_ = true;
@@ -221,8 +226,8 @@ std::optional<int> GradientAverager::State::join(std::span<std::uint8_t> gradien
           team_.follow(*briefing);
         }
       } catch (const Error& error) {
-        // The others go on with their next batch, which a wrong buffer would fail too.
-        if (error.kind() == ErrorKind::transport || gradients.size() != layout().bytes()) throw;
+        // The others go on with their next batch.
+        if (error.kind() == ErrorKind::transport) throw;
       }
     }
   } catch (...) {

@@ -66,18 +66,22 @@ std::shared_ptr<Operation> Team::start(Call call, std::uint64_t number) {
     channel_->resolve(*briefed_, std::move(call));
     return std::exchange(briefed_, nullptr);
   }
+  std::string name = call.name;
   try {
     return channel_->start(std::move(call));
   } catch (const std::bad_alloc&) {
     const Error error = current_error();
     return channel_->start(
-        {.name = "GradientAverager", .error = error, .slot = slot, .briefing = briefing_});
+        {.name = std::move(name), .error = error, .slot = slot, .briefing = briefing_});
   }
 }
 
 bool Team::is_over(const Operation& operation, ExchangeStats& stats) {
   if (!channel_->is_over(operation, stats)) return false;
   if (operation.attendance().has_joined_ranks()) last_leader_ = operation.attendance().leader();
+  // Such an error ends every join.
+  const std::optional<Error>& error = operation.error();
+  if (error && error->kind() == ErrorKind::transport) last_leader_.reset();
   return true;
 }
 
