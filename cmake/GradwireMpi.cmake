@@ -54,12 +54,13 @@ gradwire_warnings(mpi_test)
 gradwire_precede_conda_mpi(mpi_test)
 target_compile_options(mpi_test PRIVATE $<$<CONFIG:Release>:-Og>)
 target_compile_definitions(mpi_test PRIVATE XXH_NO_INLINE_HINTS=1) # -Og rejects them
+set(gradwire_averager_test_sources ${gradwire_mpi_test_sources})
+list(FILTER gradwire_averager_test_sources INCLUDE REGEX "/(averager[^/]*|interposed|main)\\.cc$")
 # The averager and its tests under ThreadSanitizer, for scripts/test_tsan.sh. Its thread shares the
 # rest of the library with no other, so that stays uninstrumented.
 if(NOT GRADWIRE_SANITIZE)
-  set(gradwire_tsan_mpi_sources ${gradwire_mpi_test_sources})
-  list(FILTER gradwire_tsan_mpi_sources INCLUDE REGEX "/(averager.*|interposed|main)\\.cc$")
-  add_executable(mpi_tsan_test EXCLUDE_FROM_ALL ${gradwire_mpi_sources} ${gradwire_tsan_mpi_sources})
+  add_executable(mpi_tsan_test EXCLUDE_FROM_ALL ${gradwire_mpi_sources}
+                                                ${gradwire_averager_test_sources})
   set_target_properties(mpi_tsan_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
   target_include_directories(mpi_tsan_test PRIVATE tests/cpp)
   target_compile_definitions(mpi_tsan_test PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX
@@ -68,6 +69,22 @@ if(NOT GRADWIRE_SANITIZE)
   target_link_options(mpi_tsan_test PRIVATE -fsanitize=thread)
   target_link_libraries(mpi_tsan_test PRIVATE gradwire::gradwire gradwire_internal MPI::MPI_CXX
                                               GTest::gmock GTest::gtest ${CMAKE_DL_LIBS})
+endif()
+# The same under Debian's MPICH, for scripts/test_mpich.sh. The rest of the library calls no MPI.
+find_path(GRADWIRE_MPICH_INCLUDE_DIR mpich/mpi.h)
+find_library(GRADWIRE_MPICH_LIBRARY mpich)
+mark_as_advanced(GRADWIRE_MPICH_INCLUDE_DIR GRADWIRE_MPICH_LIBRARY)
+if(GRADWIRE_MPICH_INCLUDE_DIR AND GRADWIRE_MPICH_LIBRARY)
+  add_executable(mpi_mpich_test EXCLUDE_FROM_ALL ${gradwire_mpi_sources}
+                                                 ${gradwire_averager_test_sources})
+  set_target_properties(mpi_mpich_test PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests
+                                                  EXPORT_COMPILE_COMMANDS OFF)
+  target_include_directories(mpi_mpich_test PRIVATE tests/cpp)
+  target_include_directories(mpi_mpich_test SYSTEM PRIVATE ${GRADWIRE_MPICH_INCLUDE_DIR}/mpich)
+  target_compile_definitions(mpi_mpich_test PRIVATE MPICH_SKIP_MPICXX XXH_NO_INLINE_HINTS=1)
+  target_compile_options(mpi_mpich_test PRIVATE -Og)
+  target_link_libraries(mpi_mpich_test PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
+                                               GTest::gtest ${GRADWIRE_MPICH_LIBRARY} ${CMAKE_DL_LIBS})
 endif()
 # Open MPI: tests may run as root, on fewer cores than ranks, without a network. It leaks by
 # design, which LeakSanitizer would report.
@@ -90,5 +107,11 @@ foreach(ranks 1 2 3 4 12)
     mpi_test_${ranks} PROPERTIES TIMEOUT 300 RUN_SERIAL ON
                                  ENVIRONMENT "${gradwire_mpi_environment}")
 endforeach()
+add_test(NAME mpi_test_serialized
+         COMMAND ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${MPIEXEC_PREFLAGS}
+                 $<TARGET_FILE:mpi_test> ${MPIEXEC_POSTFLAGS} --serialized
+                 --gtest_filter=AveragerOverlap.*)
+set_tests_properties(mpi_test_serialized PROPERTIES TIMEOUT 300 RUN_SERIAL ON
+                                                    ENVIRONMENT "${gradwire_mpi_environment}")
 set_tests_properties(mpi_test_3 mpi_test_4 PROPERTIES LABELS slow)
 set_tests_properties(mpi_test_12 PROPERTIES LABELS exhaustive TIMEOUT 1800)

@@ -2,6 +2,7 @@
 // messages can be damaged as a link would.
 #include <deque>
 #include <map>
+#include <thread>
 
 #include "mpi_testing.h"
 
@@ -66,8 +67,14 @@ int MPI_Iprobe(int from, int tag, MPI_Comm comm, int* found, MPI_Status* status)
 }
 
 int MPI_Testall(int count, MPI_Request requests[], int* ended, MPI_Status statuses[]) {
-  gradwire::testing::note_thread();
-  return PMPI_Testall(count, requests, ended, statuses);
+  using namespace gradwire::testing;
+  note_thread();
+  static std::atomic<int> running = 0;
+  if (running++ > 0) ++interposed().concurrent_tests;
+  if (interposed().lingers_in_tests) std::this_thread::sleep_for(std::chrono::microseconds(100));
+  const int code = PMPI_Testall(count, requests, ended, statuses);
+  --running;
+  return code;
 }
 
 int MPI_Iallreduce(const void* from, void* to, int count, MPI_Datatype datatype, MPI_Op op,

@@ -1,4 +1,5 @@
-// Runs the tests on every rank; one that fails anywhere fails the run.
+// Runs the tests on every rank; one that fails anywhere fails the run. With --serialized, MPI
+// allows no concurrent calls.
 #include "mpi_testing.h"
 
 namespace {
@@ -19,7 +20,9 @@ int main(int argc, char** argv) {
   ::testing::InitGoogleTest(&argc, argv);
   int failed = is_refused_before_init() ? 0 : 1;
   int provided = 0;
-  MPI_Init_thread(&argc, &argv, MPI_THREAD_MULTIPLE, &provided);
+  const bool is_serialized = argc > 1 && std::string_view(argv[1]) == "--serialized";
+  MPI_Init_thread(&argc, &argv, is_serialized ? MPI_THREAD_SERIALIZED : MPI_THREAD_MULTIPLE,
+                  &provided);
   if (failed) std::fputs("a call before MPI_Init was not refused\n", stderr);
   failed |= RUN_ALL_TESTS();
   MPI_Finalize();

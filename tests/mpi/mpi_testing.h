@@ -85,6 +85,9 @@ struct Interposed {
   /// Sends, receives, probes and tests that did not come from the main thread.
   std::atomic<int> calls_from_other_threads{0};
   std::atomic<int> nonblocking_allreduces{0};
+  /// Calls of MPI_Testall that began during another. Lingering in them makes that likely.
+  std::atomic<int> concurrent_tests{0};
+  std::atomic<bool> lingers_in_tests{false};
   /// May change or cut a message of the data streams; `message` counts those to one rank.
   std::function<void(unsigned to, std::uint64_t message, Bytes& bytes)> tamper;
 };

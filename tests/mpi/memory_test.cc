@@ -1,0 +1,60 @@
+// A rank that runs out of memory in a step. This file replaces operator new, to give it a budget.
+#include <cstdlib>
+#include <malloc.h>
+#include <new>
+#include <utility>
+
+#include "averager_testing.h"
+
+namespace {
+
+std::atomic<bool> has_budget = false;
+std::atomic<std::int64_t> spare_bytes = 0;
+
+}  // namespace
+
+// NOLINTBEGIN(*-no-malloc, *-owning-memory): these are the allocator
+[[gnu::noinline]] void* operator new(std::size_t bytes) {
+  if (has_budget && std::cmp_less(spare_bytes.load(), bytes)) throw std::bad_alloc();
+  void* const block = std::malloc(std::max<std::size_t>(bytes, 1));
+  if (block == nullptr) throw std::bad_alloc();
+  if (has_budget) spare_bytes -= static_cast<std::int64_t>(malloc_usable_size(block));
+  return block;
+}
+
+[[gnu::noinline]] void operator delete(void* block) noexcept {
+  if (has_budget) spare_bytes += static_cast<std::int64_t>(malloc_usable_size(block));
+  std::free(block);
+}
+// NOLINTEND(*-no-malloc, *-owning-memory)
+
+void operator delete(void* block, std::size_t /*bytes*/) noexcept { ::operator delete(block); }
+
+namespace gradwire::testing {
+namespace {
+
+TEST(AveragerMemory, ARankThatRunsOutFailsAllRanksAlikeAndTheyGoOn) {
+  if (world_size() == 1) GTEST_SKIP();
+  for (const char* spec : {"lossless", "bf16", "topk"}) {
+    for (const std::int64_t spare : {0, 300, 3000, 30000, 300000}) {
+      mpi::GradientAverager averager(MPI_COMM_WORLD, spec, two_bucket_model());
+      Values values = draw_gradient(averager, 0);
+      common_error(ErrorKind::limit, [&] {
+        spare_bytes = spare;
+        has_budget = world_rank() == 1;
+        try {
+          averager.average(values);
+        } catch (...) {
+          has_budget = false;
+          throw;
+        }
+        has_budget = false;
+      });
+      flat_step(averager, 1);
+      EXPECT_EQ(averager.stats().steps, 1) << spec << " with " << spare << " bytes";
+    }
+  }
+}
+
+}  // namespace
+}  // namespace gradwire::testing
