@@ -12,6 +12,7 @@
 #   docs           MkDocs, for the manual as a site
 #   slurm          Slurm's daemons, for `make test-nccl-all`
 #   fuzz, arm      clang with libFuzzer; a cross compiler and qemu for 64-bit ARM
+#   mpich          MPICH beside Open MPI, for `make test-mpich`
 #   gcc11          the oldest supported GCC
 #   hardware       Verilator, Yosys, OpenSTA and a cell library; `verilator` is the first alone
 # PYTHON=/path/to/python chooses the interpreter. A leading --no-extras leaves out gradwire's Python
@@ -77,6 +78,8 @@ for group in "$@"; do
     docs) extras+=(docs) ;;
     fuzz) required+=(clang-16 libclang-rt-16-dev) ;;
     arm) required+=(g++-aarch64-linux-gnu qemu-user-static) ;;
+    # Debian's alternatives prefer Open MPI, so mpicxx and mpirun stay its own.
+    mpich) required+=(libopenmpi-dev openmpi-bin libmpich-dev mpich) ;;
     gcc11) required+=(g++-11) ;;
     hardware) required+=(verilator yosys) optional+=(opensta qflow-tech-osu018) ;;
     verilator) required+=(verilator) ;;
