@@ -125,9 +125,9 @@ TEST_F(AveragerCheckpoint, MethodsWithSharedStateResumeOnOtherRanks) {
 TEST_F(AveragerCheckpoint, LoadAllTakesTheStatesOfOneStepInOrder) {
   GradientAverager first(MPI_COMM_WORLD, "topk", small_model());
   flat_step(first, 0);
-  std::vector<Bytes> states;
+  std::vector<Bytes> states(world_size());
   for (unsigned rank = 0; rank < world_size(); ++rank)
-    states.push_back(first.broadcast_bytes("state", first.save(), static_cast<int>(rank)));
+    states[rank] = first.broadcast_bytes("state", first.save(), static_cast<int>(rank));
   GradientAverager second(MPI_COMM_WORLD, "topk", small_model());
   second.load_all(states);
   EXPECT_EQ(flat_step(second, 1), flat_step(first, 1));

@@ -72,6 +72,33 @@ TEST(AveragerUneven, ErrorFeedbackDeliversTheWeightedMeansInTheEnd) {
   EXPECT_TRUE(is_within(missing, Values(missing.size()), 12 * kWeightedRounding));
 }
 
+TEST(AveragerUneven, MicroBatchesAddUpTheirWeightedMeans) {
+  for (const char* spec : {"lossless", "topk(keep=1,values=f32)"}) {
+    GradientAverager averager(MPI_COMM_WORLD, spec, small_model());
+    const std::array<std::size_t, 3> all{0, 1, 2};
+    averager.watch(all);
+    Values sums(averager.bytes() / sizeof(float));
+    Values expected = sums;
+    for (unsigned pass = 0; pass < 3; ++pass) {
+      std::vector<mpi::SeenGradient> left;
+      left.reserve(all.size());
+      for (const std::size_t p : all)
+        left.push_back(
+            {.parameter = p, .values = bytes_of(part_of(sums, averager, small_model(), p))});
+      averager.note_seen_left(left);
+      const auto samples = [pass](unsigned rank) {
+        return pass == 1 && rank == 1 ? 0 : 1 + rank * pass;
+      };
+      std::ranges::transform(sums, draw_gradient(averager, pass), sums.begin(), std::plus());
+      averager.average(sums, samples(world_rank()));
+      std::ranges::transform(expected, weighted_mean(averager, pass, samples), expected.begin(),
+                             std::plus());
+    }
+    // The passes round sums that are below 1, 2 and 3.
+    EXPECT_TRUE(is_within(sums, expected, 6 * kWeightedRounding)) << spec;
+  }
+}
+
 TEST(AveragerUneven, AveragesAValueOverTheSamples) {
   GradientAverager averager(MPI_COMM_WORLD, "lossless", small_model());
   const double last = world_size() - 1;
@@ -94,7 +121,8 @@ TEST(AveragerUneven, RanksThatHaveJoinedDoNotCount) {
       averager.note_buffers({statistics});
       averager.average(values, gives_samples ? std::optional(world_rank()) : std::nullopt);
       const auto samples = [&](unsigned rank) {
-        return rank > step ? (gives_samples ? rank : 1) : 0;
+        const unsigned own = gives_samples ? rank : 1;
+        return rank > step ? own : 0;
       };
       EXPECT_TRUE(is_within(values, weighted_mean(averager, step, samples), kWeightedRounding));
       EXPECT_EQ(averager.buffer(0)[0], step + 1);
@@ -119,7 +147,7 @@ TEST(AveragerUneven, AJoinedRankKeepsTheStateOfOneWithoutSamples) {
       GradientAverager averager(MPI_COMM_WORLD, spec, small_model());
       const bool is_short = world_rank() == 0 && world_size() > 1;
       Values values;
-      for (unsigned step = 0; step < (is_short && joins ? 2 : 9); ++step) {
+      for (unsigned step = 0; step < (is_short && joins ? 2U : 9U); ++step) {
         averager.set_optimizer(mpi::SgdSettings{.momentum = step < 2 ? 0.9 : 0.5});
         values = draw_gradient(averager, step);
         averager.average(values, is_short && step >= 2 ? 0 : 4);
@@ -138,7 +166,7 @@ TEST(AveragerUneven, ResyncLeavesOutTheWeightsOfAJoinedRank) {
   if (world_size() == 1) GTEST_SKIP();
   GradientAverager averager(MPI_COMM_WORLD, "sgc(resync=3)", small_model());
   Values weights;
-  for (unsigned step = 0; step < (world_rank() == 0 ? 2 : 3); ++step) {
+  for (unsigned step = 0; step < (world_rank() == 0 ? 2U : 3U); ++step) {
     flat_step(averager, step);
     weights = draw_gradient(averager, 50);
     averager.resync(weights);
@@ -181,6 +209,11 @@ TEST(AveragerHalves, AMeanThatFitsIsFiniteAndOtherMeansKeepTheirBits) {
   GradientAverager averager(MPI_COMM_WORLD, "hhuff",
                             {{.name = "w", .shape = {count}, .dtype = DType::f16}});
   Bytes weighted = halves;
+  Bytes lossy = halves;
+  store_half(lossy, 1, 0);
+  GradientAverager(MPI_COMM_WORLD, "topk", {{.name = "w", .shape = {count}, .dtype = DType::f16}})
+      .average(lossy, 1 + 9 * world_rank());
+  EXPECT_EQ(F16::load(lossy.data()), 60000);
   averager.average(halves);
   EXPECT_TRUE(halves == expected);
   averager.average(weighted, 1 + 9 * world_rank());

@@ -8,8 +8,10 @@
 
 namespace {
 
+// NOLINTBEGIN(*-non-const-global-variables): the allocator has no other place for them
 std::atomic<bool> has_budget = false;
 std::atomic<std::int64_t> spare_bytes = 0;
+// NOLINTEND(*-non-const-global-variables)
 
 }  // namespace
 

@@ -137,8 +137,8 @@ Call LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
     std::ranges::fill(values, 0);
   }
   loop_.begin_bucket(coded.tensors, idle);
-  return make_call(coded.bucket.value(), values.data(),
-                   {});  // NOLINT(*-optional-access): set above
+  // NOLINTNEXTLINE(*-optional-access): it is set above
+  return make_call(coded.bucket.value(), values.data(), {});
 }
 
 std::uint32_t LossyMeans::findings(std::size_t last) {

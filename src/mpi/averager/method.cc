@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cfloat>
+#include <cmath>
 
 #include "base/fail.h"
 #include "methods/warnings.h"
@@ -104,7 +105,7 @@ AdamSettings TrainingMethod::adam(std::size_t parameter) {
 }
 
 void TrainingMethod::set_loss_scale(std::optional<double> scale) {
-  if (scale && !(*scale >= FLT_MIN && *scale <= FLT_MAX))
+  if (scale && (std::isnan(*scale) || *scale < FLT_MIN || *scale > FLT_MAX))
     fail(ErrorKind::invalid_argument, "the loss scale must be above 0 and finite, not {}", *scale);
   loss_scale_ = scale;
   if (spec_.is_lossy) journal_.set_loss_scale(scale);

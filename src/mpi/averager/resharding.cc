@@ -10,8 +10,12 @@
 namespace gradwire::mpi {
 namespace {
 
-constexpr std::array kElementArrays{LossyArray::residual, LossyArray::momentum,
-                                    LossyArray::mean_residual, LossyArray::mean_momentum};
+constexpr std::array kElementArrays{
+    LossyArray::residual,
+    LossyArray::momentum,
+    LossyArray::mean_residual,
+    LossyArray::mean_momentum,
+};
 
 /// The rows of a tensor that one rank of a node keeps. See LocalGroup::kSliced.
 struct RowSlice {
