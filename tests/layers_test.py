@@ -41,7 +41,7 @@ ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
 ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
 ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements gradwire/tcp.h.
 ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
-ALLOWED["mpi"] = set(ORDER)  # a library of its own: implements gradwire/mpi.h
+ALLOWED["mpi"] = {*ORDER, "store"}  # a library of its own: implements gradwire/mpi.h
 
 # The parts of src/lossless are its folders, and each pair of files at its top. This says which
 # others each may include. A part comes after all that it includes, so there is no cycle.
