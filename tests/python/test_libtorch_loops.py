@@ -183,7 +183,7 @@ def test_the_loops_have_every_action():
 def test_cxx_takes_the_steps_of_python(weights, tmp_path):
     lines = [line for seed, run in LOOPS for line in [("loop", *run), *whole(seed)]]
     (tmp_path / "script").write_text("".join(" ".join(map(str, line)) + "\n" for line in lines))
-    program = libtorch_program.build(tmp_path / "loops", source="tests/libtorch/loops.cc")
+    program = libtorch_program.build(tmp_path / "loops", names=["loops"])
     libtorch_program.launch([program, tmp_path / "script", tmp_path / "weights"], "00")
     with (tmp_path / "weights").open("rb") as file:
         for loop, all_weights in zip(LOOPS, weights, strict=True):
