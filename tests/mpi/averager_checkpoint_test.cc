@@ -64,6 +64,27 @@ TEST_F(AveragerCheckpoint, ALosslessLoadRefusesStatesOfDifferentSteps) {
   EXPECT_EQ(second.save(), early);
 }
 
+TEST_F(AveragerCheckpoint, AStateWithoutTheBareTensorsKeepsItsResiduals) {
+  ParameterInfos model{{.name = "weight", .shape = {64, 64}}};
+  GradientAverager first(MPI_COMM_WORLD, "topk", model);
+  flat_step(first, 0);
+  model.push_back({.name = "tensor0", .shape = {64, 64}});
+  GradientAverager second(MPI_COMM_WORLD, "topk", model);
+  second.load(first.save());
+  std::vector<float> expected(first.bytes() / sizeof(float));
+  std::vector<float> found(2 * expected.size());
+  first.average(expected);
+  second.average(found);
+  EXPECT_GT(std::ranges::max(expected), 0);
+  expected.resize(found.size());
+  EXPECT_EQ(found, expected);
+
+  model.back().name = "tensors";
+  GradientAverager other(MPI_COMM_WORLD, "topk", model);
+  EXPECT_THAT(common_error(ErrorKind::invalid_argument, [&] { other.load(first.save()); }),
+              HasSubstr("where this model trains tensors"));
+}
+
 TEST_F(AveragerCheckpoint, OtherRanksAndNodesDeliverTheSameResiduals) {
   // Nodes slice the first tensor, and give the others to different ranks.
   ParameterInfos model = small_model();

@@ -29,6 +29,17 @@ void check_parameters(const SavedAverager& saved, const SavedAverager& own) {
        ours != own.names.end() ? *ours : "no parameter");
 }
 
+/// DataParallel lists the tensors that only an optimizer has last, as "tensor0" and so on. States
+/// up to 0.17 lack them, so they begin without residuals.
+void add_bare_tensors(SavedAverager& saved, const SavedAverager& own) {
+  while (saved.names.size() < own.names.size()) {
+    const std::string& name = own.names[saved.names.size()];
+    if (!name.starts_with("tensor") || name.find_last_not_of("0123456789") != 5) return;
+    saved.names.push_back(name);
+    saved.group.coders.push_back(0);
+  }
+}
+
 }  // namespace
 
 std::string LoadedState::describe() const {
@@ -255,6 +266,7 @@ LoadedState TrainingMethod::read(ByteSpan bytes, const std::optional<LocalGroup>
          spec_.text);
   }
   check_owner(saved, own);
+  if (!group) add_bare_tensors(saved, own);
   check_parameters(saved, own);
   auto lossy = std::make_unique<LossyMeans>(spec_, layout_, saved.group);
   lossy->state().load(saved.state);
