@@ -238,6 +238,8 @@ class GradientAverager {
   void resync(FlatBuffer weights);
   /// Tells whether `resync` would do anything, for a caller that must first gather its weights.
   bool needs_resync() const noexcept;
+  /// Tells whether the steps so far may have given the ranks different means, as "sgc" does.
+  bool may_have_drifted() const;
 
   AveragerStats stats() const noexcept;
   /// Returns the warnings that have arisen since the last call. Each comes once, and on rank 0.

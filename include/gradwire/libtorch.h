@@ -236,6 +236,7 @@ class DataParallel {
     const auto is_served = [&](const auto* optimizer) { return served_.contains(optimizer); };
     if (!has_exchanged_ || std::ranges::any_of(chosen, is_served) || passes_.has_local_gradients())
       return true;
+    if (averager_.may_have_drifted()) return false;  // Edits of unequal means are unequal too.
     const std::optional<std::uint64_t> hash = means_.hash_written(held);
     if (!hash) return false;
     const auto own = static_cast<double>(*hash >> 32U);  // The ranks' sum of these is exact.

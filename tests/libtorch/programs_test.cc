@@ -503,6 +503,10 @@ struct SignDescent : optim::Optimizer {
       weight.detach().sub_(weight.grad().sign(), 0.01);
     return {};
   }
+
+  void save(torch::serialize::OutputArchive& /*archive*/) const override {
+    throw std::logic_error("not implemented");
+  }
 };
 
 TEST(Replicas, StayEqualUnderAnOptimizerOfTheProgramsOwn) {
@@ -657,6 +661,24 @@ TEST_P(LossyLoop, TrainsThroughAClippedSpikeAndWithGradientsSummedElsewhere) {
 INSTANTIATE_TEST_SUITE_P(Specs, LossyLoop,
                          ::testing::Values("topk(keep=0.1)",
                                            "dgc(keep=0.1,warmup=0,values=f32,exact=true)"));
+
+TEST(Sgc, TakesTheSameStepsWhetherAnEditReplacesTheMeanOrNot) {
+  const auto update = [](bool replaces) {
+    torch::manual_seed(0);
+    const Tensor weight = torch::zeros({64, 64}, torch::device(device()).requires_grad(true));
+    optim::SGD optimizer({weight}, 0.1);
+    DataParallel parallel({optimizer}, MPI_COMM_WORLD, "sgc(threshold=0.01)");
+    torch::manual_seed(1 + rank());
+    for (int step = 0; step < 4; ++step) {
+      optimizer.zero_grad();
+      parallel.backward((weight * torch::randn({64, 64}).to(device())).mean() * 64);
+      weight.mutable_grad() = replaces ? weight.grad() / 2 : weight.grad().div_(2);
+      parallel.step();
+    }
+    return weight;
+  };
+  EXPECT_TRUE(have_same_bits(update(true), update(false)));
+}
 
 TEST(Dgc, GivesMeansOfAGradientsSizeAndOnlyTheOptimizersMomentum) {
   const Perceptron net;

@@ -22,12 +22,12 @@ class Replica {
     for (torch::optim::Optimizer* optimizer : model_->optimizers()) {
       std::vector<std::uint8_t> saved;
       agree("saving the optimizer", [&] {
-        if (rank_ == root) saved = save_optimizer(*optimizer);
+        if (rank_ == root) saved = save_for_others(*optimizer);
         return describe(*optimizer);
       });
       saved = averager_->broadcast_bytes("optimizer", std::move(saved), root);
       agree("loading the optimizer", [&] {
-        if (rank_ != root) load_optimizer(*optimizer, saved);
+        if (rank_ != root && !saved.empty()) load_optimizer(*optimizer, saved);
         return "";
       });
     }
@@ -121,6 +121,16 @@ class Replica {
 
  private:
   using Bytes = HostTensor::Bytes;
+
+  /// A program's own optimizer may refuse to be saved. Without a state, the others miss nothing.
+  static std::vector<std::uint8_t> save_for_others(const torch::optim::Optimizer& optimizer) {
+    try {
+      return save_optimizer(optimizer);
+    } catch (const std::exception&) {
+      if (!optimizer.state().empty()) throw;
+      return {};
+    }
+  }
 
   static Bytes as_bytes(const std::string& text) {
     // NOLINTNEXTLINE(*-reinterpret-cast): bytes may alias anything

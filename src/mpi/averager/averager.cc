@@ -155,6 +155,7 @@ std::span<const std::uint8_t> GradientAverager::buffer(std::size_t index) const 
 
 void GradientAverager::resync(FlatBuffer weights) { state_->resync(weights.bytes()); }
 bool GradientAverager::needs_resync() const noexcept { return state_->needs_resync(); }
+bool GradientAverager::may_have_drifted() const { return state_->method().may_have_drifted(); }
 AveragerStats GradientAverager::stats() const noexcept { return state_->stats(); }
 
 std::vector<std::string> GradientAverager::take_warnings() {
