@@ -31,16 +31,17 @@ TEST(SpikeGuard, ScalesASpikeAndKeepsTheGradientsBeforeIt) {
     Feedback feedback({.kind = FeedbackKind::dgc, .momentum = 0.5F}, "weight", {kGuardedElements});
     SpikeGuard guard;
     EXPECT_EQ(add_guarded(guard, feedback, 3, piece), 3 * std::sqrt(double{kGuardedElements}));
-    EXPECT_FALSE(guard.has_spike()) << "a gradient at the limit is no spike";
+    EXPECT_FALSE(guard.has_copy_of_step()) << "a gradient at the limit is no spike";
+    guard.forget();
     add_guarded(guard, feedback, 3.5F, piece);
-    ASSERT_TRUE(guard.has_spike());
+    ASSERT_TRUE(guard.has_copy_of_step());
     guard.scale(feedback, 0.25F);  // The momentum has gone from 3 to 5, the residual from 3 to 8.
     EXPECT_TRUE(all_equal_to(feedback.momentum(), 3.5F));
     EXPECT_TRUE(all_equal_to(feedback.residual(), 4.25F));
     guard.scale(feedback, 0);
     EXPECT_TRUE(all_equal_to(feedback.residual(), 3));
     guard.forget();
-    EXPECT_FALSE(guard.has_spike());
+    EXPECT_FALSE(guard.has_copy_of_step());
   }
 }
 
