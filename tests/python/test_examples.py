@@ -119,10 +119,13 @@ def test_every_example_is_tested() -> None:
 
 
 def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
-    installed = {path.name for path in (prefix / "include" / "gradwire").iterdir()}
-    public = {path.name for path in (ROOT / "include" / "gradwire").glob("*.h")}
+    installed, public = (
+        {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+        for folder in (prefix / "include/gradwire", ROOT / "include/gradwire")
+    )
+    with_mpi = {"mpi.h", "averager.h"} | {name for name in public if name.startswith("libtorch")}
     has_mpi = any(prefix.glob("lib*/**/libgradwire_mpi.*"))
-    left_out = set() if has_mpi else {"mpi.h", "averager.h", "libtorch.h"}
+    left_out = set() if has_mpi else with_mpi
     assert installed == public - left_out - {"tcp.h"}
 
 
