@@ -68,10 +68,11 @@ TEST(Copies, GetTheSameMeansUnderEveryMethodWhateverIsBesideThem) {
       "lgreco(every=2,method=qsgd)", "adaptive(target_ms=0.001)",
       "auto(method=topk)",           "auto(method=dgc(start=2))",
       "lgc(learn=0,dense_below=64)", "qgz(feedback=true,rotation=64)",
-      "topk\nsign\tweight\tshard",
+      "topk\nsign\tweight\tshard",   "threshold(bound=0.01)",
   };
   for (const Method& method : lossy::registered_methods())
-    if (method.uses.starts_with("training")) specs.emplace_back(method.name);
+    if (method.uses.starts_with("training") && method.name != "threshold")
+      specs.emplace_back(method.name);
   for (const std::string& spec : specs) {
     for (const auto& [world, dtype] : {std::pair(2U, DType::f32), std::pair(3U, DType::bf16)}) {
       CopyHolders one(spec, world, 70, dtype);
