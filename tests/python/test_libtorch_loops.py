@@ -1,8 +1,8 @@
 """Generated training loops take the same lossy steps in C++ and in Python.
 
-A loop is a script of one action per line. tests/libtorch/loops.cc runs it through DataParallel, and
-`Loop` through `attach`. Its gradients do not depend on the weights, or rounding could change which
-elements a method selects, and the difference would grow.
+A loop is a script of actions. tests/libtorch/run_loops.cc runs it through DataParallel,
+and `Loop` through `attach`. Its gradients do not depend on the weights, or rounding could change
+which elements a method selects, and the difference would grow.
 """
 
 import copy
@@ -183,7 +183,7 @@ def test_the_loops_have_every_action():
 def test_cxx_takes_the_steps_of_python(weights, tmp_path):
     lines = [line for seed, run in LOOPS for line in [("loop", *run), *whole(seed)]]
     (tmp_path / "script").write_text("".join(" ".join(map(str, line)) + "\n" for line in lines))
-    program = libtorch_program.build(tmp_path / "loops", names=["loops"])
+    program = libtorch_program.build(tmp_path / "loops", names=["run_loops"])
     libtorch_program.launch([program, tmp_path / "script", tmp_path / "weights"], "00")
     with (tmp_path / "weights").open("rb") as file:
         for loop, all_weights in zip(LOOPS, weights, strict=True):

@@ -121,14 +121,15 @@ def micro_batches_are_compressed_once(run, spec):
 
 
 def advice_on_infinity_works(run, spec):
+    with_nan = f"{spec[:-1]},nan=pass)" if spec.endswith(")") else f"{spec}(nan=pass)"
     with pytest.raises(RuntimeError, match=r"call state.set_loss_scale\(1.0\)") as caught:
         run.backward(0, overflow=0)
     if "nan=pass" in str(caught.value):
-        passing = Run(run.rank, f"{spec}(nan=pass)")
+        passing = Run(run.rank, with_nan)
         assert not passing.backward(0, overflow=0)[0].isfinite().all()
     else:
         with pytest.raises(gradwire.ArgumentError, match="nan"):
-            _core.LossyState(f"{spec}(nan=pass)", 0, 1)
+            _core.LossyState(with_nan, 0, 1)
     run.state.reset()
     run.state.set_loss_scale(1.0)
     assert run.backward(0, overflow=0)[0].isnan().all()

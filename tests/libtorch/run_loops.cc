@@ -1,5 +1,5 @@
 // Runs the training loops that tests/python/test_libtorch_loops.py generates, through DataParallel.
-// Usage: loops SCRIPT WEIGHTS. Rank 0 writes the weights after each step to the second file.
+// Usage: run_loops SCRIPT WEIGHTS. Rank 0 writes the weights after each step to the second file.
 #include <fstream>
 #include <iostream>
 #include <limits>
