@@ -21,7 +21,7 @@ PROGRAMS = [
     *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda")),
 ]
 ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
-CPP = {"asan-build", "asan", "tsan", "slow-cpp", "simulator", "hardware"}
+CPP = {"asan-build", "asan", "tsan", "mpich", "slow-cpp", "simulator", "hardware"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime"]
 WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}

@@ -91,7 +91,7 @@ void LossyMeans::set_dtype(std::size_t index, DType dtype) {
 
 void LossyMeans::begin_step(std::optional<double> loss_scale) {
   loss_scale_ = loss_scale;
-  overflows_ = false;
+  overflows_ = has_passed_nan_ = false;
   observer_.begin_pass(loss_scale);
 }
 
@@ -161,7 +161,7 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, d
     const std::size_t p = parameters_[t];
     const ByteSpan mean = values.subspan(widening * (layout_->offset(p) - bucket.offset),
                                          widening * layout_->bytes_of(p));
-    norms.emplace_back(t, norm_of(mean, coded.dtype));
+    has_passed_nan_ |= !std::isfinite(norms.emplace_back(t, norm_of(mean, coded.dtype)).second);
   }
   loop_.end_bucket(coded.tensors, norms, bucket.dtype);
   if (loss_scale_) {

@@ -44,6 +44,8 @@ class LossyMeans {
   void fail_step();
   /// Tells whether the last step's means are NaN, because a scaled gradient was not finite.
   bool has_overflowed() const noexcept { return overflows_; }
+  /// Tells whether the last means are finite. A loop skips the others without asking for settings.
+  bool has_finite_means() const noexcept { return !overflows_ && !has_passed_nan_; }
 
   // These compare states that have been loaded.
   /// Returns what all ranks must share.
@@ -75,6 +77,7 @@ class LossyMeans {
   // These describe the current step.
   std::optional<double> loss_scale_;
   bool overflows_ = false;
+  bool has_passed_nan_ = false;
   /// It has an f16 bucket in f32, where its values neither underflow without the loss scale nor
   /// overflow with their weight.
   Bytes widened_;

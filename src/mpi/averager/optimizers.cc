@@ -89,7 +89,7 @@ void Optimizers::adapt(LossyMeans& lossy, const std::vector<bool>& is_used) {
   for (const std::size_t p : lossy.parameters()) {
     Record& record = records_[p];
     record.is_changed =
-        is_used[p] && !lossy.has_overflowed() && (record.is_taken_over || record.delay > 0);
+        is_used[p] && lossy.has_finite_means() && (record.is_taken_over || record.delay > 0);
     are_unread_ |= record.is_changed;
   }
 }
