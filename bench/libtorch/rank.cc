@@ -42,6 +42,7 @@ torch::nn::Sequential make_model(const std::string& name, std::int64_t width) {
   torch::manual_seed(0);
   if (name == "vgg16") return vgg16(width);
   if (name == "perceptron") return perceptron(width);
+  // NOLINTNEXTLINE(*-braced-init-list): braces would choose another constructor
   if (name == "lstm") return torch::nn::Sequential(std::make_shared<LanguageModel>(width));
   throw std::invalid_argument("unknown model " + name);
 }

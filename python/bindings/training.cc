@@ -31,8 +31,12 @@ void make_loop(Loop* place, LossyState& state,
   std::vector<LossyTensor> tensors;
   tensors.reserve(shapes.size());
   for (const auto& [name, shape] : shapes) tensors.push_back({.name = name, .shape = shape});
-  new (place)
-      Loop(state, std::move(tensors), {has_state, trained_elements, {cheap.first, cheap.second}});
+  const training::LoopOptions options{
+      .has_state = has_state,
+      .trained_elements = trained_elements,
+      .cheap_copies = {.model_elements = cheap.first, .vector_elements = cheap.second},
+  };
+  new (place) Loop(state, std::move(tensors), options);
 }
 
 void note_sums(Loop& loop,
@@ -40,14 +44,21 @@ void note_sums(Loop& loop,
   std::vector<training::Sums::Sample> samples;
   samples.reserve(step.size());
   for (const auto& [t, applied, last] : step)
-    samples.push_back({t, floats_of(applied), floats_of(last)});
+    samples.push_back({.tensor = t, .applied = floats_of(applied), .last = floats_of(last)});
   loop.note_sums(samples);
 }
 
 Numbers end_pass(Loop& loop, bool has_failed, bool overflows, const Numbers& unused,
                  const Numbers& partial, std::optional<double> keep,
                  const std::optional<std::vector<LossyDelay>>& delays) {
-  return loop.end_pass({has_failed, overflows, unused, partial, keep, delays});
+  return loop.end_pass({
+      .has_failed = has_failed,
+      .overflows = overflows,
+      .unused = unused,
+      .partial = partial,
+      .keep = keep,
+      .delays = delays,
+  });
 }
 
 void bind_values(nb::module_& module) {

@@ -23,6 +23,7 @@ constexpr std::int64_t kAbstention = INT64_MIN / 2;
 
 /// The positions in a vote. The norms follow, and then the trace and its negation if runs are
 /// compared. A number cancels with its negation if all ranks have the same.
+// NOLINTNEXTLINE(*-use-enum-class): they are indices
 enum VoteField : std::uint8_t {
   kSpikeVote,  ///< It is 1 for a spike in the means alone, and 2 for one in the gradients.
   kScaleVote,
@@ -692,7 +693,8 @@ std::unique_ptr<Settlement> Loop::settle_for_now(const std::vector<Sight>& sight
   has_only_zeros &= delivered > 0;
   // A shard of zeros may be part of a sparse mean, but hardly in all of many tensors. A spike is
   // taken back even in doubt, because it would ruin the resumed job.
-  if (holds_shards && !(has_only_zeros && (has_incoming_spike_ || delivered > world))) {
+  const bool is_skipped = has_only_zeros && (has_incoming_spike_ || delivered > world);
+  if (holds_shards && !is_skipped) {
     Uses gone(count);
     for (const Sight& sight : sights)
       if (!sight.size && records_[sight.tensor].is_pending)

@@ -102,8 +102,8 @@ double OutcomeCheck::check_residual(const Spikes& spikes) {
   return gradients;
 }
 
-void OutcomeCheck::warn(Problem problem, std::string text) {
-  if (const auto [entry, is_new] = warnings_.try_emplace(problem, std::move(text)); is_new)
+void OutcomeCheck::warn(Problem problem, const std::string& text) {
+  if (const auto [entry, is_new] = warnings_.try_emplace(problem, text); is_new)
     advice_->warn(entry->second);
 }
 

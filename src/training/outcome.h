@@ -45,7 +45,7 @@ class OutcomeCheck {
 
   double check_removed();
   double check_residual(const Spikes& spikes);
-  void warn(Problem problem, std::string text);
+  void warn(Problem problem, const std::string& text);
 
   const Tensors* tensors_;
   Advice* advice_;

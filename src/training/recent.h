@@ -25,6 +25,7 @@ class Recent {
   std::vector<double> to_vector() const { return {values().begin(), values().end()}; }
 
   void push(double value) noexcept {
+    // NOLINTNEXTLINE(modernize-use-ranges): that needs C++23
     if (size_ == kSteps) std::shift_left(values_.begin(), values_.end(), 1);
     size_ = std::min(size_ + 1, kSteps);
     values_[size_ - 1] = value;

@@ -47,14 +47,25 @@ void ScaleChanges::agree(double factor) noexcept {
 }
 
 void ScaleChanges::save(History& history) const {
-  history.scale = {level_,     level_incoming_, ratio_,        first_applied_, steps_,
-                   announced_, found_,          is_confirmed_, agreed_};
+  history.scale = {
+      level_,     level_incoming_, ratio_,        first_applied_, steps_,
+      announced_, found_,          is_confirmed_, agreed_,
+  };
 }
 
 void ScaleChanges::load(const History& history) {
   std::size_t next = 0;
-  for (double* const field : {&level_, &level_incoming_, &ratio_, &first_applied_, &steps_,
-                              &announced_, &found_, &is_confirmed_, &agreed_}) {
+  for (double* const field : {
+           &level_,
+           &level_incoming_,
+           &ratio_,
+           &first_applied_,
+           &steps_,
+           &announced_,
+           &found_,
+           &is_confirmed_,
+           &agreed_,
+       }) {
     const double value = history.scale[next++];
     *field = std::isfinite(value) ? std::max(value, 0.0) : 0;
   }

@@ -11,6 +11,7 @@ namespace gradwire::training {
 class Settlement {
  public:
   explicit Settlement(History history) : history_(std::move(history)) {}
+  // NOLINTNEXTLINE(*-exception-escape): training must not go on with a half-restored state
   ~Settlement() { restore(); }
   Settlement(const Settlement&) = delete;
   Settlement& operator=(const Settlement&) = delete;

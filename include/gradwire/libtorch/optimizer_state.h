@@ -1,6 +1,7 @@
 // An optimizer's state and options as bytes, and back.
 #pragma once
 
+#include <span>
 #include <typeinfo>
 
 #include <torch/optim.h>
