@@ -4,7 +4,6 @@
 #include <iostream>
 #include <limits>
 #include <memory>
-#include <optional>
 #include <sstream>
 #include <stdexcept>
 #include <string>
@@ -70,7 +69,8 @@ class Loop {
       optimizer_ = std::make_unique<optim::SGD>(
           net_->parameters(), optim::SGDOptions(0.1).momentum(0.9).weight_decay(0.01));
     }
-    parallel_.emplace(*net_, *optimizer_, MPI_COMM_WORLD, spec_);
+    parallel_ =
+        std::make_unique<gradwire::mpi::DataParallel>(*net_, *optimizer_, MPI_COMM_WORLD, spec_);
   }
 
   void resume() {
@@ -115,11 +115,11 @@ class Loop {
   int rank_ = 0;
   nn::ModuleList net_;
   std::unique_ptr<optim::Optimizer> optimizer_;
-  std::optional<gradwire::mpi::DataParallel> parallel_;
+  std::unique_ptr<gradwire::mpi::DataParallel> parallel_;
 };
 
 void run_script(std::istream& script, std::ostream& weights) {
-  std::optional<Loop> loop;
+  std::unique_ptr<Loop> loop;
   for (std::string line; std::getline(script, line);) {
     std::istringstream words(line);
     std::string word;
@@ -128,9 +128,10 @@ void run_script(std::istream& script, std::ostream& weights) {
       std::string spec;
       std::string kind;
       words >> spec >> kind;
-      loop.emplace(spec, kind);
+      loop.reset();
+      loop = std::make_unique<Loop>(spec, kind);
     } else {
-      loop.value().run(word, words, weights);
+      loop->run(word, words, weights);
     }
   }
 }
