@@ -89,6 +89,9 @@ class Application {
     frame.set_references(references);
     Destination destination = flags_.in_place ? in_place(flags_.old_path)
                                               : outputs.next_restored(delta, input, frame.kind());
+    if (flags_.in_place) destination.access = input.access();
+    for (const TensorFile* const base : references.holders(frame))
+      destination.access &= outputs.access_for(delta, base->file(), base->input());
     if (flags_.in_place) refuse_store_file(destination);
     if (flags_.in_place && !flags_.output.force) check_successor(frame, *former.files().front());
     if (is_inexact(frame)) destination.advice = kLossyAdvice;

@@ -17,6 +17,8 @@ void write_delta(const InputFile& file, const RawLayout& raw, const TensorFiles&
   const TensorFile opened(file, raw, Inflate::if_useful);
   const FileReferences references(former, file.below);
   Destination destination = outputs.next(file, opened.input(), compressed_name(file));
+  for (const TensorFile* const base : references.holders(opened.source()))
+    destination.access &= outputs.access_for(file, base->file(), base->input());
   destination.check_inputs = [&] {
     opened.input().check_unchanged();
     references.check_unchanged();

@@ -22,8 +22,11 @@ namespace gradwire::cli {
 namespace {
 
 /// Adds the tensors of a file to the trainer; returns the line about it in the provenance.
-std::string train_on(TableTrainer& trainer, const InputFile& file, const RawLayout& raw) {
+/// Narrows `access` to the file's.
+std::string train_on(TableTrainer& trainer, const InputFile& file, const RawLayout& raw,
+                     Access& access) {
   const InputBytes input(file.path);
+  (access &= input.access()) &= file.folders;
   const Source source = read_source(file, input.bytes(), raw, Inflate::always);
   if (source.tensors.empty() && file.is_named)
     fail(ErrorKind::invalid_argument, "no tensors found" + dtype_advice(input.bytes()));
@@ -57,15 +60,17 @@ int run_train_tables(const TrainFlags& flags) {
   std::string provenance =
       fmt::format("gradwire {} train-tables --tables {} --level {} --coder {}\n", GRADWIRE_VERSION,
                   flags.tables, flags.codec.level, flags.codec.coder);
-  const int code = for_each_file(
-      inputs, [&](const InputFile& file) { provenance += train_on(trainer, file, raw); });
+  Destination destination{.path = target, .overwrite = flags.output.force, .follows_link = true};
+  const int code = for_each_file(inputs, [&](const InputFile& file) {
+    provenance += train_on(trainer, file, raw, destination.access);
+  });
   if (code != kExitOk) return code;  // a family of other data than asked for would mislead
   const std::string family = trainer.family(flags.tables, provenance);
   if (is_standard_stream(target)) {
     print(family);
     return kExitOk;
   }
-  OutputFile output({target, flags.output.force, true}, terminal());
+  OutputFile output(destination, terminal());
   output.write(as_bytes(family));
   output.commit();
   return kExitOk;

@@ -79,6 +79,12 @@ TensorFiles::TensorFiles(const TensorFiles& other, Parser parser)
   index_files();
 }
 
+Access TensorFiles::access() const {
+  Access access;
+  for (const auto& file : files_) (access &= file->input().access()) &= file->file().folders;
+  return access;
+}
+
 void TensorFiles::index_files() {
   for (const auto& file : files_) {
     by_path_.emplace(file->below(), file.get());
@@ -113,6 +119,27 @@ void FileReferences::read(const std::string& name, DType dtype, std::span<std::u
   const TensorFile* const file = files_.find(below_, name, dtype, out.size());
   used_.insert(file);
   file->find(name, dtype, out.size())->copy_to(out);
+}
+
+std::set<const TensorFile*> FileReferences::holders(const Source& source) const {
+  std::set<const TensorFile*> found;
+  for (std::size_t i = 0; i < source.entries(); ++i) {
+    const SourceTensor& entry = source.entry(i);
+    found.insert(files_.find(below_, entry.name, entry.dtype, entry.bytes()));
+  }
+  found.erase(nullptr);
+  return found;
+}
+
+std::set<const TensorFile*> FileReferences::holders(const FrameFile& frame) const {
+  std::set<const TensorFile*> found;
+  for (std::size_t i = 0; i < frame.size(); ++i) {
+    const TensorInfo& info = frame.info(i);
+    if (frame.is_delta(i))
+      found.insert(files_.find(below_, info.name, info.dtype, info.original_bytes));
+  }
+  found.erase(nullptr);
+  return found;
 }
 
 void FileReferences::check_unchanged() const {

@@ -25,6 +25,7 @@ class TensorFile {
   /// The bytes of `other`, taken apart by another parser.
   TensorFile(const TensorFile& other, Parser parser);
 
+  const InputFile& file() const { return file_; }
   const std::string& path() const { return file_.path; }
   const std::string& below() const { return file_.below; }
   const InputBytes& input() const { return *input_; }
@@ -51,6 +52,8 @@ class TensorFiles {
   TensorFiles(const TensorFiles& other, Parser parser);
   const std::vector<std::unique_ptr<TensorFile>>& files() const { return files_; }
   bool is_one_file() const { return is_one_file_; }
+  /// That of all files and their folders.
+  Access access() const;
   /// The file at `below` if it has such a tensor, else the first that has; null if none has.
   const TensorFile* find(const std::string& below, const std::string& name, DType dtype,
                          std::uint64_t bytes) const;
@@ -73,6 +76,9 @@ class FileReferences : public References {
       : files_(files), below_(std::move(below)) {}
   bool has(const std::string& name, DType dtype, std::uint64_t bytes) const override;
   void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
+  /// The files that hold the references of these entries.
+  std::set<const TensorFile*> holders(const Source& source) const;
+  std::set<const TensorFile*> holders(const FrameFile& frame) const;
   /// Throws InputChanged if a file that was read from has changed.
   void check_unchanged() const;
 

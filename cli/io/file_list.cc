@@ -60,9 +60,13 @@ std::string file_list(const InputSet& inputs, const fs::path& folder) {
   return list;
 }
 
-void write_file_list(const std::string& list, OutputFolder& folder, OutputBatch* batch) {
-  OutputFile output({.path = folder.prepare(kFileListName), .overwrite = true, .batch = batch},
-                    terminal());
+void write_file_list(const std::string& list, const InputSet& inputs, OutputFolder& folder,
+                     OutputBatch* batch) {
+  Destination destination{.path = folder.prepare(kFileListName), .overwrite = true, .batch = batch};
+  // Only the root limits it, because whoever restores a part of the folder has to read the list.
+  if (inputs.folder_access.contains("."))
+    destination.access = folder.beyond(inputs.folder_access.at("."), kFileListName);
+  OutputFile output(destination, terminal());
   output.write(as_bytes(list));
   output.commit();
 }

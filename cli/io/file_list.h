@@ -16,7 +16,8 @@ bool is_file_list(const InputFile& file);
 /// listed if they are still there. Empty if the folder gets no list.
 std::string file_list(const InputSet& inputs, const std::filesystem::path& folder);
 
-void write_file_list(const std::string& list, OutputFolder& folder, OutputBatch* batch);
+void write_file_list(const std::string& list, const InputSet& inputs, OutputFolder& folder,
+                     OutputBatch* batch);
 
 /// Throws Error(truncated) if a listed file is missing.
 void check_file_list(const std::filesystem::path& path);

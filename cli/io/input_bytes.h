@@ -7,6 +7,7 @@
 #include <span>
 #include <string>
 
+#include "files/io/access.h"
 #include "files/io/attributes.h"
 #include "files/io/spool.h"
 #include "files/io/text.h"
@@ -27,6 +28,8 @@ class InputBytes {
   ByteSpan bytes() const { return bytes_; }
   /// Those of a regular file, for the file made from it.
   const std::optional<Attributes>& attributes() const { return attributes_; }
+  /// That of a regular file, also on stdin.
+  const Access& access() const { return access_; }
   /// Throws InputChanged if the file was modified or replaced since it was opened.
   void check_unchanged() const;
 
@@ -40,6 +43,7 @@ class InputBytes {
   Spool spool_;
   ByteSpan bytes_;
   std::optional<Attributes> attributes_;
+  Access access_;
 };
 
 }  // namespace gradwire::cli

@@ -90,8 +90,10 @@ Outputs::Outputs(OutputFlags flags, const InputSet& inputs, const Conversion& co
       inputs_(&inputs),
       kind_(conversion.kind),
       check_(flags_, inputs, conversion, is_output_folder(flags_.output, inputs)) {
-  if (is_output_folder(flags_.output, inputs))
+  if (is_output_folder(flags_.output, inputs)) {
     folder_.emplace(flags_.output, inputs.folders, flags_.force);
+    for (const auto& [relative, access] : inputs.folder_access) folder_->limit(relative, access);
+  }
   plan_replacement();
 }
 
@@ -147,6 +149,13 @@ Destination Outputs::locate(const InputFile& input, const std::string& name) {
   return destination_of(input, name, flags_.output, false);
 }
 
+Access Outputs::access_for(const InputFile& output, const InputFile& source,
+                           const InputBytes& content) const {
+  Access access = content.access();
+  if (folder_) return access &= folder_->beyond(source.folders, output.below);
+  return flags_.output.empty() ? access : access &= source.folders;
+}
+
 Destination Outputs::next(const InputFile& input, const InputBytes& content,
                           const std::string& name) {
   if (input.is_in_linked_folder && flags_.remove) {
@@ -157,6 +166,7 @@ Destination Outputs::next(const InputFile& input, const InputBytes& content,
   Destination destination = locate(input, name);
   destination.overwrite = flags_.force;
   destination.attributes = content.attributes();
+  destination.access = access_for(input, input, content);
   destination.check_inputs = [&content] { content.check_unchanged(); };
   destination.batch = batch_for(destination.path);
   if (flags_.remove && (is_stream(destination) || !content.attributes())) {
@@ -223,7 +233,7 @@ void Outputs::remove(const InputFile& input) {
 int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   // The list comes first and goes first, so that it is right after an interruption too.
   if (folder_ && !file_list_.empty())
-    write_file_list(file_list_, *folder_, batch_for(flags_.output + "/"));
+    write_file_list(file_list_, *inputs_, *folder_, batch_for(flags_.output + "/"));
   const bool is_batch = !batches_.empty();
   if (!is_batch) remove_file_lists();
   // A link may lead to another input, which then has to stay until the link has been read.

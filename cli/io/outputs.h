@@ -35,6 +35,9 @@ class Outputs {
   Destination next(const InputFile& input, const InputBytes& content, const std::string& name);
   /// The same for a file that is decompressed.
   Destination next_restored(const InputFile& input, const InputBytes& content, SourceKind kind);
+  /// What the output of one input, after next(), has to enforce for a file that it is made from.
+  Access access_for(const InputFile& output, const InputFile& source,
+                    const InputBytes& content) const;
   /// Makes for_each() list the compressed files in the output folder. Returns the list's size.
   std::size_t add_file_list();
   /// For outputs that depend on each other: --rm removes nothing until all of them are written.

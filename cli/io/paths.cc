@@ -120,6 +120,10 @@ class FolderSearch {
         return pass_over(folder, ErrorKind::io, "is a link to a folder that contains it");
     }
     set_.folders.emplace(is_root ? "." : folder.below, attributes);
+    const Access own = Access::of(folder.path);
+    set_.folder_access[is_root ? "." : folder.below] &= own;
+    Access folders = folder.folders;
+    if (!own.is_public()) folders &= own;
     const bool is_linked = folder.is_in_linked_folder || (!is_root && fs::is_symlink(folder.path));
     const std::vector<fs::path> paths(fs::directory_iterator(folder.path),
                                       fs::directory_iterator{});
@@ -128,9 +132,11 @@ class FolderSearch {
       for (const fs::path& path : paths) names.insert(path.filename());
     }
     parents_.push_back(folder.path);
-    for (const fs::path& path : paths)
-      try_listing(path, set_,
-                  [&] { visit({path, folder.below / path.filename(), false, is_linked}); });
+    for (const fs::path& path : paths) {
+      try_listing(path, set_, [&] {
+        visit({path, folder.below / path.filename(), false, is_linked, std::nullopt, folders});
+      });
+    }
     parents_.pop_back();
   }
 

@@ -20,14 +20,16 @@ struct InputFile {
   bool is_named = true;  ///< an argument itself, not found in a folder
   bool is_in_linked_folder = false;
   std::optional<FileStamp> stamp = std::nullopt;  ///< when the inputs were listed
+  Access folders = {};  ///< of those that lead to it, from the one that was named
 };
 
 struct InputSet {
   std::vector<InputFile> files;
   std::vector<std::string> roots;  ///< the arguments that are folders
   Folders folders;
-  std::vector<InputFile> file_lists;  ///< found among archives
-  std::vector<InputFile> skipped;     ///< files in the folders that were not selected
+  std::map<std::string, Access> folder_access;  ///< by the keys of `folders`
+  std::vector<InputFile> file_lists;            ///< found among archives
+  std::vector<InputFile> skipped;               ///< files in the folders that were not selected
   /// The names in each folder that is taken as a whole.
   std::map<std::string, std::set<std::string>> listings;
   bool is_one_file = false;  ///< exactly one file was named, and no folder

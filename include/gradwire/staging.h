@@ -26,10 +26,9 @@ bool is_temporary_name(std::string_view name);
 /// Whether the file system is of a type that no other host can have mounted.
 bool is_on_local_disk(const std::filesystem::path& path);
 
-/// Gives an open file the owner, group, ACL and, unless `mode` is set, the mode of `from`, if that
-/// exists. Returns false if someone may have lost the right to read.
-bool copy_access(const std::filesystem::path& from, int descriptor,
-                 std::optional<mode_t> mode = std::nullopt);
+/// Gives an open file the owner, group, ACL and mode of `from`, if that exists. Returns false if
+/// someone may have lost the right to read.
+bool copy_access(const std::filesystem::path& from, int descriptor);
 
 /// Creates a missing folder with the access rights of another. Needs the CheckpointLock.
 void create_folder_like(const std::filesystem::path& path, const std::filesystem::path& like);

@@ -72,28 +72,45 @@ OutputFile::OutputFile(const Destination& destination, const Listener& listener)
     return;
   }
   if (destination.follows_link) path_ = without_link(path_);
-  std::optional<mode_t> mode;
-  if (attributes_) mode = attributes_->mode;
-  like_ = destination.access_like.value_or("");
   struct stat status = {};
-  if (::stat(path_.c_str(), &status) == 0) {
+  const bool exists = ::stat(path_.c_str(), &status) == 0;
+  if (!exists && errno != ENOENT && errno != ELOOP && errno != ENOTDIR && errno != EACCES)
+    fail_write(errno);
+  choose_rights(destination, exists);
+  if (exists) {
     if (S_ISDIR(status.st_mode)) fail_write(EISDIR);
     const bool may_be_same =
         destination.accepts_same || !attributes_ || has_time_of(status, *attributes_);
     if (!overwrite_ && !(may_be_same && S_ISREG(status.st_mode))) fail_write(EEXIST);
-    if (destination.keeps_same && S_ISREG(status.st_mode) && ::access(path_.c_str(), R_OK) == 0)
+    if (destination.keeps_same && !is_too_open_ && S_ISREG(status.st_mode) &&
+        ::access(path_.c_str(), R_OK) == 0)
       matching_.emplace(path_);
     is_shared_ = status.st_nlink > 1 || std::filesystem::is_symlink(path_);
     must_equal_existing_ = !overwrite_;
-    // Others may read or write the new file only if both its source and the old file let them.
-    const mode_t old = attributes_of(status).mode;
-    mode = static_cast<mode_t>(mode.value_or(old) & (old | 0711U));
-    like_ = path_;
-  } else if (errno != ENOENT && errno != ELOOP && errno != ENOTDIR && errno != EACCES) {
-    fail_write(errno);
   }
-  if (!destination.access_like || like_.empty()) mode_ = mode;
   if (!matching_) open_temporary();
+}
+
+void OutputFile::choose_rights(const Destination& destination, bool exists) try {
+  const Access& access = destination.access;
+  const std::string like = exists ? path_ : destination.access_like.value_or("");
+  if (!like.empty()) rights_ = staging::rights_of(like);
+  if (!rights_) {
+    rights_ = access.for_new(attributes_ ? std::optional(attributes_->mode) : std::nullopt);
+    return;
+  }
+  const mode_t old = rights_->mode & 0777U;
+  rights_->set_mode(old);
+  is_too_open_ = access.narrow(*rights_) && exists;
+  if (destination.access_like || !attributes_) {
+    reports_narrowing_ = is_too_open_;
+    return;
+  }
+  // Others may read or write the new file only if both its source and the old file let them.
+  rights_->set_mode(attributes_->mode & (old | 0711U));
+  access.narrow(*rights_);
+} catch (const std::filesystem::filesystem_error& error) {
+  fail_write(error.code().value());
 }
 
 OutputFile::~OutputFile() { discard(); }
@@ -108,14 +125,10 @@ void OutputFile::discard() noexcept {
 
 void OutputFile::open_temporary() try {
   const SignalPause pause;
-  std::tie(descriptor_, temporary_) = staging::create_temporary_for(
-      path_, mode_ || !like_.empty() ? 0600 : 0666, "", is_temporary_file_noted);
+  std::tie(descriptor_, temporary_) =
+      staging::create_temporary_for(path_, rights_ ? 0600 : 0666, "", is_temporary_file_noted);
   note_temporary_file(temporary_);
-  if (!like_.empty()) {
-    keeps_readers_ = staging::copy_access(like_, descriptor_, mode_);
-  } else if (mode_ && ::fchmod(descriptor_, *mode_) != 0 && errno == EIO) {
-    throw std::filesystem::filesystem_error("", {errno, std::generic_category()});
-  }
+  if (rights_) keeps_readers_ = staging::give_rights(*rights_, descriptor_, path_);
 } catch (const std::filesystem::filesystem_error& error) {
   discard();
   fail_write(error.code().value());
@@ -203,10 +216,12 @@ void OutputFile::commit() try {
     if (!write_all(descriptor_, stream_front_) || !write_all(descriptor_, stream_.finish()))
       fail_write(errno);
     if (descriptor_ == STDOUT_FILENO) return;
-  } else if (must_equal_existing_) {
-    if (!equals_existing()) fail_write(EEXIST);
+  } else if (must_equal_existing_ && !equals_existing()) {
+    fail_write(EEXIST);
+  } else if (must_equal_existing_ && !is_too_open_) {
     staging::flush_folder(folder_of(path_));
   } else {
+    overwrite_ = overwrite_ || must_equal_existing_;
     if (!staging::is_open_at(descriptor_, temporary_)) {
       const SignalPause pause;
       forget_temporary_file(std::exchange(temporary_, {}));
@@ -214,6 +229,8 @@ void OutputFile::commit() try {
     }
     if (!keeps_readers_)
       listener_->warn(path_, "its owner or group cannot be kept, so they may be unable to read it");
+    if (reports_narrowing_)
+      listener_->warn(path_, "fewer users may read it now, because its source is closed to them");
     if (attributes_) ::futimens(descriptor_, times_of(*attributes_).data());
     if (batch_ != nullptr) {
       batch_->add(std::exchange(temporary_, {}), path_, descriptor_);

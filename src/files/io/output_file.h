@@ -7,6 +7,7 @@
 #include <span>
 #include <string>
 
+#include "files/io/access.h"
 #include "files/io/attributes.h"
 #include "files/io/listener.h"
 #include "files/io/output_batch.h"
@@ -24,6 +25,8 @@ struct Destination {
   /// nothing outside the outputs changes.
   bool follows_link = false;
   std::optional<Attributes> attributes = std::nullopt;
+  /// That of all the files which the content comes from. It limits every other choice of rights.
+  Access access = {};
   /// Without `overwrite`, an existing file with the same content is no error, so that a command can
   /// be repeated. To fail early, one with another time than `attributes` is refused unless this is
   /// set.
@@ -78,6 +81,7 @@ class OutputFile {
   const std::string& path() const { return path_; }
 
  private:
+  void choose_rights(const Destination& destination, bool exists);
   void stop_matching();
   bool equals_existing();
   void open_temporary();
@@ -95,9 +99,10 @@ class OutputFile {
   bool must_equal_existing_ = false;
   /// It is set while all bytes have matched the existing file, so that none were written.
   std::optional<Mapping> matching_;
-  bool is_shared_ = false;  ///< The existing file has other names too.
-  std::optional<mode_t> mode_;
-  std::string like_;  ///< The output gets the access rights of this file.
+  bool is_shared_ = false;        ///< The existing file has other names too.
+  std::optional<Rights> rights_;  ///< unset if the umask decides
+  bool is_too_open_ = false;      ///< The existing file has readers that a source has not.
+  bool reports_narrowing_ = false;
   bool keeps_readers_ = true;
   std::optional<Mapping> mapping_;
   std::optional<Attributes> attributes_;

@@ -6,6 +6,7 @@
 
 #include "files/io/errors.h"
 #include "gradwire/staging.h"
+#include "store/system_calls.h"
 
 namespace gradwire::files {
 
@@ -16,6 +17,15 @@ OutputFolder::~OutputFolder() {
 std::string OutputFolder::prepare(const std::filesystem::path& relative) {
   create_all(relative.parent_path());
   return root_ / relative;
+}
+
+Access OutputFolder::beyond(Access access, const std::filesystem::path& relative) const {
+  std::filesystem::path folder = root_;
+  for (const std::filesystem::path& component : relative) {
+    access = access.beyond(folder);
+    folder /= component;
+  }
+  return access;
 }
 
 void OutputFolder::create_all(const std::filesystem::path& relative) {
@@ -49,7 +59,9 @@ void OutputFolder::create(const std::filesystem::path& relative) {
     return;
   }
   // A private folder is private from the start, in case the command is killed.
-  if (::mkdir(path.c_str(), mode | 0700U) != 0) std::filesystem::create_directories(path, error);
+  const bool is_private = known != folders_.end() || !limits_[relative].is_public();
+  if (::mkdir(path.c_str(), is_private ? 0700U : 0777U) != 0)
+    std::filesystem::create_directories(path, error);
   if (error && !std::filesystem::is_directory(path))
     fail_errno(fmt::format("cannot create folder {}", path), error.value(), path);
   adopt(relative, path);
@@ -57,9 +69,15 @@ void OutputFolder::create(const std::filesystem::path& relative) {
 
 void OutputFolder::adopt(const std::filesystem::path& relative, const std::string& path) {
   const auto known = folders_.find(relative);
-  if (known == folders_.end()) return;
-  ::chmod(path.c_str(), known->second.mode | 0700U);
-  created_.emplace_back(path, known->second);
+  const Access& access = limits_[relative];
+  if (known == folders_.end() && access.is_public()) return;
+  const mode_t mode = known == folders_.end() ? 0755U : known->second.mode;
+  Rights rights = access.for_new(mode).value_or(Rights());
+  if (known != folders_.end()) created_.emplace_back(path, known->second);
+  rights.set_mode(rights.mode | 0700U);
+  const staging::OpenFile folder(staging::open_without_link(path + "/.", O_RDONLY | O_DIRECTORY));
+  if (!folder) fail_errno(fmt::format("cannot create folder {}", path), errno, path);
+  staging::give_rights(rights, folder.get(), path);
 }
 
 void OutputFolder::create_empty() {
@@ -72,7 +90,10 @@ void OutputFolder::finish() {
   for (; !created_.empty(); created_.pop_back()) {
     const auto& [path, attributes] = created_.back();
     ::utimensat(AT_FDCWD, path.c_str(), times_of(attributes).data(), 0);
-    ::chmod(path.c_str(), attributes.mode);
+    // Only the owner's bits are still to be set.
+    struct stat status = {};
+    if ((attributes.mode & 0700U) != 0700U && ::stat(path.c_str(), &status) == 0)
+      ::chmod(path.c_str(), status.st_mode & (attributes.mode | 077U));
   }
 }
 

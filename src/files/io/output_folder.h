@@ -7,6 +7,7 @@
 #include <utility>
 #include <vector>
 
+#include "files/io/access.h"
 #include "files/io/attributes.h"
 
 namespace gradwire::files {
@@ -30,6 +31,10 @@ class OutputFolder {
   /// Creates the folders that lead to a file and returns its path. Follows no symbolic link below
   /// the root.
   std::string prepare(const std::filesystem::path& relative);
+  /// Limits who may enter a folder, if it is yet to be created or adopted.
+  void limit(const std::string& relative, const Access& access) { limits_[relative] &= access; }
+  /// What the folders from the root down to a prepared file leave to that file to enforce.
+  Access beyond(Access access, const std::filesystem::path& relative) const;
   /// Treats the root, which the caller has just created, as if prepare() had done that.
   void adopt_root() { adopt(".", root_); }
   /// Makes new subfolders take the access rights of the root. The caller holds its lock.
@@ -46,6 +51,7 @@ class OutputFolder {
 
   std::filesystem::path root_;
   Folders folders_;
+  std::map<std::string, Access> limits_;
   bool overwrite_;
   bool inherits_access_ = false;
   std::vector<std::pair<std::string, mode_t>> unlocked_;

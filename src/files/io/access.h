@@ -1,0 +1,49 @@
+// Decides who may read an output: nobody who may not read all of its sources.
+#pragma once
+
+#include <filesystem>
+#include <optional>
+#include <vector>
+
+#include "store/file_access.h"
+
+namespace gradwire::files {
+
+using staging::Rights;
+
+/// The people who may read every one of some files, and enter every one of some folders. Without
+/// any, that is everyone. The owner of an output is always among them.
+class Access {
+ public:
+  /// A missing path sets no limit. Both throw filesystem_error.
+  static Access of(const std::filesystem::path& path);
+  static Access of(int descriptor, const struct stat& status, const std::filesystem::path& path);
+
+  Access& operator&=(const Access& other);
+  bool is_public() const;
+  /// What is left to enforce for the files in this folder.
+  Access beyond(const std::filesystem::path& folder) const;
+
+  /// The rights of a new file, or of a folder, for which `mode` must be set. They have the group
+  /// and the ACL of a source. Returns nothing if the umask may decide.
+  std::optional<Rights> for_new(std::optional<mode_t> mode) const;
+  /// Takes all rights from everyone else. Returns whether anyone had the right to read.
+  bool narrow(Rights& rights) const;
+
+ private:
+  struct Source {
+    Rights rights;
+    unsigned needed = 0;       ///< the bit to read a file, or to enter a folder
+    bool is_enforced = false;  ///< by a folder around the output
+
+    bool operator==(const Source&) const = default;
+    bool is_public() const { return (rights.common_bits() & needed) != 0; }
+    bool admits_group(std::optional<gid_t> group) const;
+    bool admits_user(uid_t user) const;
+    bool narrow(Rights& output, unsigned bit) const;
+  };
+
+  std::vector<Source> sources_;
+};
+
+}  // namespace gradwire::files
