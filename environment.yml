@@ -12,6 +12,7 @@ dependencies:
   - gtest
   - libzip
   - nlohmann_json
+  - openssl
   - xxhash
   - zlib
   - zstd

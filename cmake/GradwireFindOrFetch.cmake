@@ -12,7 +12,7 @@
 #   CONDA pattern...       its files in a conda environment, if it has more than HEADER
 #   DEBIAN p..., RPM p...  the package names for the error message
 # To build it from source:
-#   URL u, SHA256 s        an archive with one top-level folder
+#   URL u, SHA256 s        an archive with one top-level folder, if one can be used
 #   INCLUDE folder...      include folders; one of them must contain HEADER
 #   SOURCES pattern...     sources of a static library; none if it is header-only
 #   DEFINES d...           definitions for the sources and their users
@@ -112,7 +112,8 @@ function(gradwire_dependency name)
     endforeach()
   endif()
 
-  if(NOT source)
+  set(problem "${arg_HEADER} is not installed")
+  if(NOT source AND arg_URL)
     gradwire_download(${name} ${arg_URL} ${arg_SHA256} source problem)
   endif()
   if(NOT source)

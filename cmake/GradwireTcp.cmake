@@ -3,6 +3,7 @@
 file(GLOB_RECURSE gradwire_transport_sources CONFIGURE_DEPENDS src/transport/*.cc)
 add_library(gradwire_transport OBJECT ${gradwire_transport_sources})
 gradwire_library_part(gradwire_transport)
+target_link_libraries(gradwire_transport PRIVATE gradwire_deps::openssl)
 
 # Only this part, which implements gradwire/tcp.h, needs the library's exchanges.
 file(GLOB gradwire_tcp_sources CONFIGURE_DEPENDS src/tcp/*.cc)

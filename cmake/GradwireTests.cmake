@@ -190,7 +190,7 @@ if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   target_compile_options(gradwire_tsan_tests PRIVATE -fsanitize=thread -Og -g1)
   target_link_options(gradwire_tsan_tests PRIVATE -fsanitize=thread)
   target_link_libraries(gradwire_tsan_tests PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
-                                                    GTest::gtest_main)
+                                                    GTest::gtest_main gradwire_deps::openssl)
 endif()
 
 # The simulated jobs are a library, because the tests themselves are barely optimized.

@@ -31,6 +31,11 @@ fi
 work=$(mktemp -d "$PWD/build/wheel.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
+# Python's environment has OpenSSL's headers, beside others that the build must not see.
+mkdir -p "$work/openssl/include"
+ln -s "$tools/python-$version/include/openssl" "$work/openssl/include"
+defines+=("FETCHCONTENT_SOURCE_DIR_OPENSSL=$work/openssl")
+
 echo "wheel: building; without ccache's objects this takes a few minutes"
 CMAKE_ARGS="$*" with_huge_pages python -m pip --disable-pip-version-check --quiet wheel --no-deps \
   --no-build-isolation --wheel-dir "$work/plain" --config-settings=build-dir="$work" \

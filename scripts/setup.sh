@@ -37,7 +37,7 @@ source scripts/system_packages.sh
 source scripts/tools.sh
 
 # CMake takes a library that is not installed from a conda environment, or downloads it.
-libraries=(libxxhash-dev libfmt-dev nlohmann-json3-dev libzstd-dev zlib1g-dev)
+libraries=(libxxhash-dev libfmt-dev nlohmann-json3-dev libzstd-dev zlib1g-dev libssl-dev)
 optional=(cmake ninja-build make ccache)
 required=() # These are the programs and data that are the point of a group.
 desired=()  # A group does much less without these, so each run tries to install them.

@@ -17,7 +17,7 @@ declare -A rpm_names=(
   [libxxhash-dev]=xxhash-devel [libfmt-dev]=fmt-devel [nlohmann-json3-dev]=json-devel
   [libzstd-dev]=libzstd-devel [zlib1g-dev]=zlib-devel [libcli11-dev]=cli11-devel
   [libzip-dev]=libzip-devel [libgtest-dev]=gtest-devel [libgmock-dev]=gmock-devel
-  [libbenchmark-dev]=google-benchmark-devel [ccache]=ccache
+  [libbenchmark-dev]=google-benchmark-devel [libssl-dev]=openssl-devel [ccache]=ccache
   [iproute2]='iproute iproute-tc' [openssl]=openssl [pkgconf]=pkgconf-pkg-config
   [nftables]=nftables [bubblewrap]=bubblewrap [verilator]=verilator [yosys]=yosys
   [valgrind]=valgrind

@@ -51,6 +51,13 @@ def test_a_source_folder_beats_the_system_which_beats_the_release(tmp_path, rele
     assert answer(tmp_path) == 42
 
 
+def test_headers_that_cannot_be_downloaded_are_named(tmp_path):
+    offline = {"GRADWIRE_SYSTEM_PACKAGES": "OFF", "FETCHCONTENT_FULLY_DISCONNECTED": "ON"}
+    error = configure(tmp_path, "include(GradwireDependencies)", GRADWIRE_NCCL="ON", **offline)
+    assert "openssl/ssl.h is not installed" in error
+    assert "libssl-dev" in error
+
+
 def test_one_error_names_every_missing_package(tmp_path):
     offline = {"GRADWIRE_SYSTEM_PACKAGES": "OFF", "FETCHCONTENT_FULLY_DISCONNECTED": "ON"}
     error = configure(tmp_path, "include(GradwireDependencies)", GRADWIRE_CLI="ON", **offline)

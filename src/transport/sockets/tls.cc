@@ -2,18 +2,13 @@
 
 #include <dlfcn.h>
 
+#include <openssl/err.h>
+#include <openssl/ssl.h>
+
 #include "base/fail.h"
 
 namespace gradwire::transport {
 namespace {
-
-// These values are part of the binary interface of OpenSSL 1.1.1 and 3.
-constexpr int kPemFile = 1, kRequirePeerCertificate = 3;
-constexpr int kSetMode = 33, kPartialWritesFromMovingBuffers = 3;
-constexpr int kSetMinimumVersion = 123, kTls12 = 0x0303;
-constexpr int kWantsRead = 2, kWantsWrite = 3, kPeerHasClosed = 6;
-constexpr int kSourceAndSink = 0x0400, kFlush = 11;
-constexpr int kRetryRead = 9, kRetryWrite = 10, kRetryFlags = 15;
 
 void* load_openssl() {
   for (const char* const name : {"libssl.so.3", "libssl.so.1.1", "libssl.so"})
@@ -21,53 +16,60 @@ void* load_openssl() {
   fail(ErrorKind::unsupported, "TLS needs OpenSSL 1.1.1 or later, but libssl was not found");
 }
 
-/// Calls the function of that name. All of OpenSSL's objects are passed as void pointers.
-template <typename Result = int, typename... Arguments>
-Result openssl(const char* name, Arguments... arguments) {
+void* openssl_function(const char* name) {
   static void* const library = load_openssl();
-  // Names are literals, so their addresses identify them.
-  thread_local std::vector<std::pair<const char*, void*>> known;
-  auto found = std::ranges::find(known, name, &std::pair<const char*, void*>::first);
-  if (found == known.end()) {
-    void* const function = ::dlsym(library, name);
-    if (function == nullptr) fail(ErrorKind::unsupported, "this OpenSSL has no {}", name);
-    found = known.emplace(known.end(), name, function);
-  }
-  return reinterpret_cast<Result (*)(Arguments...)>(found->second)(arguments...);
+  void* const function = ::dlsym(library, name);
+  if (function == nullptr) fail(ErrorKind::unsupported, "this OpenSSL has no {}", name);
+  return function;
 }
 
-int report_to_openssl(void* bio, TlsStream::Wire& wire, IoResult result, int retry_flags) {
+/// Stands for the function of that name, with the type that the headers declare.
+// NOLINTNEXTLINE(cppcoreguidelines-macro-usage): It needs the name both as text and for its type.
+#define GRADWIRE_OPENSSL(name)                                                                  \
+  [] {                                                                                          \
+    static auto* const function = reinterpret_cast<decltype(&(name))>(openssl_function(#name)); \
+    return function;                                                                            \
+  }()
+
+TlsStream::Wire& wire_of(BIO* bio) {
+  return *static_cast<TlsStream::Wire*>(GRADWIRE_OPENSSL(BIO_get_data)(bio));
+}
+
+int report_to_openssl(BIO* bio, TlsStream::Wire& wire, IoResult result, int direction) {
   wire.error = result.error;
-  openssl<void>("BIO_clear_flags", bio, kRetryFlags);
+  GRADWIRE_OPENSSL(BIO_clear_flags)(bio, BIO_FLAGS_RWS | BIO_FLAGS_SHOULD_RETRY);
   if (result.bytes > 0) return static_cast<int>(result.bytes);
-  if (result.error == 0) openssl<void>("BIO_set_flags", bio, retry_flags);
+  if (result.error == 0) GRADWIRE_OPENSSL(BIO_set_flags)(bio, direction | BIO_FLAGS_SHOULD_RETRY);
   return -1;
 }
 
-int read_wire(void* bio, std::uint8_t* out, int size) {
-  auto& wire = *openssl<TlsStream::Wire*>("BIO_get_data", bio);
-  return report_to_openssl(bio, wire, wire.read({out, static_cast<std::size_t>(size)}), kRetryRead);
+int read_wire(BIO* bio, char* out, int size) {
+  auto& wire = wire_of(bio);
+  return report_to_openssl(
+      bio, wire, wire.read({reinterpret_cast<std::uint8_t*>(out), static_cast<std::size_t>(size)}),
+      BIO_FLAGS_READ);
 }
 
-int write_wire(void* bio, const std::uint8_t* bytes, int size) {
-  auto& wire = *openssl<TlsStream::Wire*>("BIO_get_data", bio);
-  const IoResult result = wire.write({bytes, static_cast<std::size_t>(size)});
-  return report_to_openssl(bio, wire, result, kRetryWrite);
+int write_wire(BIO* bio, const char* bytes, int size) {
+  auto& wire = wire_of(bio);
+  const IoResult result =
+      wire.write({reinterpret_cast<const std::uint8_t*>(bytes), static_cast<std::size_t>(size)});
+  return report_to_openssl(bio, wire, result, BIO_FLAGS_WRITE);
 }
 
-long control_wire(void* /*bio*/, int command, long /*number*/, void* /*pointer*/) {
-  return command == kFlush ? 1 : 0;
+long control_wire(BIO* /*bio*/, int command, long /*number*/, void* /*pointer*/) {
+  return command == BIO_CTRL_FLUSH ? 1 : 0;
 }
 
 /// OpenSSL's own socket I/O would raise SIGPIPE when a peer has gone.
-void* wire_method() {
-  static void* const method = [] {
-    void* const made =
-        openssl<void*>("BIO_meth_new", openssl("BIO_get_new_index") + kSourceAndSink, "gradwire");
+const BIO_METHOD* wire_method() {
+  static const BIO_METHOD* const method = [] {
+    BIO_METHOD* const made = GRADWIRE_OPENSSL(BIO_meth_new)(
+        GRADWIRE_OPENSSL(BIO_get_new_index)() | BIO_TYPE_SOURCE_SINK, "gradwire");
     if (made == nullptr) throw std::bad_alloc();
-    openssl("BIO_meth_set_read", made, &read_wire);
-    openssl("BIO_meth_set_write", made, &write_wire);
-    openssl("BIO_meth_set_ctrl", made, &control_wire);
+    GRADWIRE_OPENSSL(BIO_meth_set_read)(made, &read_wire);
+    GRADWIRE_OPENSSL(BIO_meth_set_write)(made, &write_wire);
+    GRADWIRE_OPENSSL(BIO_meth_set_ctrl)(made, &control_wire);
     return made;
   }();
   return method;
@@ -76,42 +78,48 @@ void* wire_method() {
 }  // namespace
 
 TlsContext::TlsContext(const TlsFiles& files) {
-  void* const context = openssl<void*>("SSL_CTX_new", openssl<const void*>("TLS_method"));
+  SSL_CTX* const context = GRADWIRE_OPENSSL(SSL_CTX_new)(GRADWIRE_OPENSSL(TLS_method)());
   if (context == nullptr) fail(ErrorKind::unsupported, "OpenSSL cannot create a TLS context");
-  context_ = {context, [](void* own) { openssl<void>("SSL_CTX_free", own); }};
+  context_ = {context, GRADWIRE_OPENSSL(SSL_CTX_free)};
   const auto check = [](int result, const char* what, const std::string& path) {
-    openssl<void>("ERR_clear_error");
+    GRADWIRE_OPENSSL(ERR_clear_error)();
     if (result != 1) fail(ErrorKind::invalid_argument, "TLS cannot use the {} '{}'", what, path);
   };
   const auto or_null = [](const std::string& path) {
     return path.empty() ? nullptr : path.c_str();
   };
-  check(openssl("SSL_CTX_use_certificate_chain_file", context, files.certificate.c_str()),
+  check(GRADWIRE_OPENSSL(SSL_CTX_use_certificate_chain_file)(context, files.certificate.c_str()),
         "certificate", files.certificate);
-  check(openssl("SSL_CTX_use_PrivateKey_file", context, files.key.c_str(), kPemFile), "key",
-        files.key);
-  check(openssl("SSL_CTX_load_verify_locations", context, or_null(files.authority_file),
-                or_null(files.authority_folder)),
+  check(GRADWIRE_OPENSSL(SSL_CTX_use_PrivateKey_file)(context, files.key.c_str(), SSL_FILETYPE_PEM),
+        "key", files.key);
+  check(GRADWIRE_OPENSSL(SSL_CTX_load_verify_locations)(context, or_null(files.authority_file),
+                                                        or_null(files.authority_folder)),
         "certificate authority", files.authority_file + files.authority_folder);
-  void* const none = nullptr;
-  openssl<void>("SSL_CTX_set_verify", context, kRequirePeerCertificate, none);
-  openssl<long>("SSL_CTX_ctrl", context, kSetMinimumVersion, long{kTls12}, none);
-  openssl<long>("SSL_CTX_ctrl", context, kSetMode, long{kPartialWritesFromMovingBuffers}, none);
+  GRADWIRE_OPENSSL(SSL_CTX_set_verify)(context, SSL_VERIFY_PEER | SSL_VERIFY_FAIL_IF_NO_PEER_CERT,
+                                       nullptr);
+  GRADWIRE_OPENSSL(SSL_CTX_ctrl)(context, SSL_CTRL_SET_MIN_PROTO_VERSION, TLS1_2_VERSION, nullptr);
+  GRADWIRE_OPENSSL(SSL_CTX_ctrl)(
+      context, SSL_CTRL_MODE, SSL_MODE_ENABLE_PARTIAL_WRITE | SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER,
+      nullptr);
   // A sender takes any byte after the greeting for the end of the connection.
-  openssl("SSL_CTX_set_num_tickets", context, std::size_t{0});
+  GRADWIRE_OPENSSL(SSL_CTX_set_num_tickets)(context, 0);
 }
 
 TlsStream::TlsStream(const TlsContext& context, Wire wire, bool is_server)
     : wire_(std::make_unique<Wire>(std::move(wire))) {
-  void* const session = openssl<void*>("SSL_new", context.context_.get());
+  SSL* const session = GRADWIRE_OPENSSL(SSL_new)(context.context_.get());
   if (session == nullptr) throw std::bad_alloc();
-  session_ = {session, [](void* own) { openssl<void>("SSL_free", own); }};
-  void* const bio = openssl<void*>("BIO_new", wire_method());
+  session_ = {session, GRADWIRE_OPENSSL(SSL_free)};
+  BIO* const bio = GRADWIRE_OPENSSL(BIO_new)(wire_method());
   if (bio == nullptr) throw std::bad_alloc();
-  openssl<void>("BIO_set_data", bio, wire_.get());
-  openssl<void>("BIO_set_init", bio, 1);
-  openssl<void>("SSL_set_bio", session, bio, bio);
-  openssl<void>(is_server ? "SSL_set_accept_state" : "SSL_set_connect_state", session);
+  GRADWIRE_OPENSSL(BIO_set_data)(bio, wire_.get());
+  GRADWIRE_OPENSSL(BIO_set_init)(bio, 1);
+  GRADWIRE_OPENSSL(SSL_set_bio)(session, bio, bio);
+  if (is_server) {
+    GRADWIRE_OPENSSL(SSL_set_accept_state)(session);
+  } else {
+    GRADWIRE_OPENSSL(SSL_set_connect_state)(session);
+  }
 }
 
 // Each call of OpenSSL moves at most one record of 16 KiB.
@@ -125,11 +133,12 @@ IoResult TlsStream::repeat(std::size_t bytes, const Call& call) {
       result.bytes += moved;
       continue;
     }
-    const int reason = openssl("SSL_get_error", session_.get(), 0);
-    openssl<void>("ERR_clear_error");
-    if (reason == kWantsRead || reason == kWantsWrite) {
-      blocked_on_ = reason == kWantsRead ? Socket::Direction::read : Socket::Direction::write;
-    } else if (reason == kPeerHasClosed) {
+    const int reason = GRADWIRE_OPENSSL(SSL_get_error)(session_.get(), 0);
+    GRADWIRE_OPENSSL(ERR_clear_error)();
+    if (reason == SSL_ERROR_WANT_READ || reason == SSL_ERROR_WANT_WRITE) {
+      blocked_on_ =
+          reason == SSL_ERROR_WANT_READ ? Socket::Direction::read : Socket::Direction::write;
+    } else if (reason == SSL_ERROR_ZERO_RETURN) {
       result.error = IoResult::kEndOfStream;
     } else {
       result.error = wire_->error != 0 ? wire_->error : IoResult::kTlsFailure;
@@ -141,16 +150,18 @@ IoResult TlsStream::repeat(std::size_t bytes, const Call& call) {
 
 IoResult TlsStream::read(std::span<std::uint8_t> out) {
   return repeat(out.size(), [&](std::size_t at, std::size_t* moved) {
-    return openssl("SSL_read_ex", session_.get(), &out[at], out.size() - at, moved);
+    return GRADWIRE_OPENSSL(SSL_read_ex)(session_.get(), &out[at], out.size() - at, moved);
   });
 }
 
 IoResult TlsStream::write(ByteSpan bytes) {
   return repeat(bytes.size(), [&](std::size_t at, std::size_t* moved) {
-    return openssl("SSL_write_ex", session_.get(), &bytes[at], bytes.size() - at, moved);
+    return GRADWIRE_OPENSSL(SSL_write_ex)(session_.get(), &bytes[at], bytes.size() - at, moved);
   });
 }
 
-bool TlsStream::has_buffered_input() const { return openssl("SSL_pending", session_.get()) > 0; }
+bool TlsStream::has_buffered_input() const {
+  return GRADWIRE_OPENSSL(SSL_pending)(session_.get()) > 0;
+}
 
 }  // namespace gradwire::transport

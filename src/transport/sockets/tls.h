@@ -1,5 +1,5 @@
 // TLS over a socket, for jobs whose Gloo uses it. The system's OpenSSL is loaded at first use, so
-// that neither the build nor any other job needs it.
+// that no other job needs it.
 #pragma once
 
 #include <functional>
@@ -7,6 +7,9 @@
 
 #include "gradwire/tcp.h"
 #include "transport/sockets/socket.h"
+
+struct ssl_ctx_st;
+struct ssl_st;
 
 namespace gradwire::transport {
 
@@ -20,7 +23,7 @@ class TlsContext {
 
  private:
   friend class TlsStream;
-  std::shared_ptr<void> context_;
+  std::shared_ptr<ssl_ctx_st> context_;
 };
 
 /// One thread at a time may use it. The first reads and writes perform the handshake.
@@ -48,7 +51,7 @@ class TlsStream {
   IoResult repeat(std::size_t bytes, const Call& call);
 
   std::unique_ptr<Wire> wire_;
-  std::shared_ptr<void> session_;
+  std::shared_ptr<ssl_st> session_;
   std::optional<Socket::Direction> blocked_on_;
 };
 
