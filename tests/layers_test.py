@@ -93,7 +93,7 @@ FOR_BINDINGS = {
         "warnings",
     )
 } | {"api/plugin_sizes.h", "api/uncleared_decompressor.h", "base/huge_pages.h"}
-FOR_BINDINGS |= {"base/name_patterns.h"}
+FOR_BINDINGS |= {"transport/nccl_encryption.h", "base/name_patterns.h"}
 FOR_BINDINGS |= {f"training/{path.name}" for path in (ROOT / "src/training").glob("*.h")}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)

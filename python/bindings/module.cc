@@ -6,6 +6,7 @@
 #include "gradwire/environment.h"
 #include "gradwire/gradwire.h"
 #include "gradwire/memory.h"
+#include "transport/nccl_encryption.h"
 
 NB_MODULE(_core, module) {
   using namespace gradwire::python;
@@ -15,6 +16,8 @@ NB_MODULE(_core, module) {
   module.def("available_memory", &gradwire::available_memory);
   module.def("is_disabled", &gradwire::is_disabled);
   module.def("environment_warnings", &gradwire::environment_warnings);
+  module.def("must_respect_nccl_encryption",
+             [] { return gradwire::transport::must_respect_nccl_encryption(); });
   module.def("coded_size_of_sums", [](const InputBytes& values) {
     return gradwire::coded_size_of_sums(span_of(values));
   });

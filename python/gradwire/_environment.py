@@ -23,6 +23,8 @@ def selects_plugin() -> bool:
         return False
     if _has_plugin_started():
         return True
+    if _core.must_respect_nccl_encryption():
+        return False
     # Under the command, the plugin also serves a script that asks for NCCL's sockets.
     deciding = {"": "NCCL_NET_PLUGIN", "socket": "NCCL_ENV_PLUGIN"}
     value = _setting(deciding.get(_setting("NCCL_NET"), "NCCL_NET"))

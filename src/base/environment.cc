@@ -19,6 +19,7 @@ constexpr auto kVariables = std::to_array<std::string_view>({
     "CPU",
     "DISABLE",
     "NODE",
+    "NCCL_CLEARTEXT",
     "NCCL_COMPRESS",
     "NCCL_FORCE",
     "NCCL_HISTORY",

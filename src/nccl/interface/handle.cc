@@ -20,7 +20,7 @@ constexpr std::size_t kHandleAddressAt = 96, kHandleSecretAt = 112;
   const auto address = transport::from_sockaddr(reinterpret_cast<const sockaddr*>(&storage));
   fail(ErrorKind::transport,
        "peer {} does not use the gradwire plugin; start the job with 'gradwire nccl --' on every "
-       "node, or on none",
+       "node, or on none. If you have, that peer's log says why it does not use the plugin",
        address ? to_string(*address) : "of unknown address");
 }
 

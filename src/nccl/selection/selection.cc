@@ -1,5 +1,6 @@
 #include "nccl/selection/selection.h"
 
+#include <atomic>
 #include <cstdlib>
 #include <sstream>
 #include <strings.h>
@@ -9,9 +10,15 @@
 #include "gradwire/environment.h"
 #include "nccl/selection/other_plugin.h"
 #include "nccl/selection/rdma.h"
+#include "transport/nccl_encryption.h"
 
 namespace gradwire::nccl {
 namespace {
+
+std::atomic<const void*>& nccl_code() {
+  static std::atomic<const void*> address = nullptr;
+  return address;
+}
 
 Selection decline(Verdict verdict, const std::string& reason) {
   return {
@@ -41,6 +48,14 @@ Selection select_by_settings_and_hardware(bool is_forced) {
         .message = formatted("NCCL_NET selects '{}'", environment_variable("NCCL_NET")),
     };
   }
+  if (transport::must_respect_nccl_encryption(nccl_code())) {
+    return {
+        .verdict = Verdict::off,
+        .message = formatted("this build of NCCL can encrypt its sockets, and the plugin cannot. "
+                             "If the job may send clear text, set {}=on on all nodes",
+                             transport::kCleartextVariable),
+    };
+  }
   if (is_forced || network == "socket") return {.verdict = Verdict::force, .message = ""};
   const std::optional<RdmaPort> port = find_rdma_port();
   if (!port) return {};
@@ -62,6 +77,8 @@ Selection select_by_settings_and_hardware(bool is_forced) {
 }
 
 }  // namespace
+
+void note_nccl_code(const void* address) noexcept { nccl_code() = address; }
 
 Selection select_in_rank(bool is_forced) {
   if (!are_variables_left_over()) return select_by_settings_and_hardware(is_forced);

@@ -13,7 +13,7 @@ enum class Verdict : std::uint8_t {
   use,    ///< Another plugin that finds a device comes first.
   force,  ///< The user has chosen TCP over whatever else the node has.
   yield,  ///< The node has something better.
-  off,    ///< The user has chosen something else.
+  off,    ///< The user has chosen something else, or NCCL may be encrypting.
 };
 
 struct Selection {
@@ -27,6 +27,9 @@ inline constexpr const char* kRefusal = "the NCCL plugin is not used: ";
 constexpr bool uses_plugin(Verdict verdict) {
   return verdict == Verdict::use || verdict == Verdict::force;
 }
+
+/// Tells the rule an address in the NCCL that has loaded the plugin.
+void note_nccl_code(const void* address) noexcept;
 
 /// Inside a rank, NCCL itself tries the other plugins.
 Selection select_in_rank(bool is_forced);

@@ -8,6 +8,7 @@
 
 #include "base/environment.h"
 #include "base/fail.h"
+#include "transport/nccl_encryption.h"
 
 namespace gradwire::nccl {
 namespace {
@@ -156,6 +157,7 @@ Settings read_settings(NcclSockets defaults) {
   }
   settings.history = history::read_settings(ranks_on_node());
   settings.is_forced = own_switch("GRADWIRE_NCCL_FORCE");
+  own_switch(transport::kCleartextVariable);  // The rule that reads it takes a bad value for off.
   settings.report = read_report_form();
   settings.rank = rank_in_job();
   return settings;

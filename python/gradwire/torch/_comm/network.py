@@ -27,6 +27,7 @@ from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
 from gradwire.torch._comm import gloo, threads
 from gradwire.torch._comm.descriptors import descriptor_shortage
+from gradwire.torch._comm.encryption import gloo_uses_tls
 from gradwire.torch._comm.store import gather
 
 _REACH_S = 4.0  # TCP repeats a lost request to connect after 1 and 3 s.
@@ -58,7 +59,7 @@ class _Fault(NamedTuple):
 
 
 class PartialNetworkError(TransportError):
-    """All ranks raise it if two cannot connect, and the connections were optional."""
+    """All ranks raise it if two cannot or must not connect, and the connections were optional."""
 
 
 def preferred_interface(store: dist.Store, remote: Sequence[str] = ()) -> _core.InterfaceChoice:
@@ -160,7 +161,7 @@ class NetworkSearch:
             self._store.compare_set("secret", "", secrets.token_hex(16)).decode()
         )
         files = [os.environ.get(f"GLOO_DEVICE_TRANSPORT_TCP_TLS_{name}", "") for name in _TLS_FILES]
-        tls = files if os.environ.get("GLOO_DEVICE_TRANSPORT") == "TCP_TLS" else None
+        tls = files if gloo_uses_tls() else None
         world, job_ranks = len(self._members), [member.job_rank for member in self._members]
         # The transport comes first, because it raises the limit on open files.
         tcp = _core.TcpGroup(

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from gradwire._environment import is_disabled, selects_plugin
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
+from gradwire.torch._comm.encryption import BYPASS, would_bypass_nccl
 from gradwire.torch._comm.failures import lost_peers
 from gradwire.torch._comm.link import allow_connections, measure_link, spare_threads
 from gradwire.torch._comm.network import PartialNetworkError, describe_interface
@@ -111,6 +112,12 @@ def join(
             peers.agree(facts)
             if refusal is not None:
                 raise refusal
+            if not peers.all_true(not would_bypass_nccl([peers.parent])):
+                # Plain collectives would train without the momentum that dgc applies.
+                has_momentum = any(spec.momentum for spec in options.given)
+                raise (PartialNetworkError if defers and not has_momentum else ArgumentError)(
+                    BYPASS
+                )
             peers.nodes = _find_nodes(peers, stated, members)
             allow_connections(peers, options.connections)
             device = _device_of(peers.parent, arguments)

@@ -10,6 +10,7 @@ import torch.distributed as dist
 
 from gradwire.errors import ArgumentError, GradwireError, TransportError
 from gradwire.torch import _compat
+from gradwire.torch._comm.encryption import BYPASS, would_bypass_nccl
 from gradwire.torch._comm.failures import Failures, lost_peers
 from gradwire.torch._comm.gloo import abort_gloo, is_intact
 from gradwire.torch._comm.peers import CollectiveError, Peers
@@ -30,6 +31,9 @@ class Grid:
                 f"pipelines, on every stage; here it connects the pipelines {pipelines}"
             )
         self.peers = Peers(self.subgroup(self.ranks), _compat.group_timeout(pipeline))
+        if not self.peers.all_true(not would_bypass_nccl(self._groups)):
+            self.peers.close()
+            raise ArgumentError(BYPASS)
         self._failures = Failures(self.peers)
 
     @property
