@@ -60,53 +60,24 @@ nav:
           - guide/mpi.md
       - PyTorch:
           - guide/ddp.md
-          - guide/fsdp.md
+          - guide/sharding.md
           - guide/lossy.md
-          - guide/nodes.md
-          - guide/frameworks.md
-          - guide/sharded-optimizer.md
+          - guide/networks.md
           - guide/backend.md
-          - guide/tensor-parallel.md
-          - guide/pipeline.md
+          - guide/integrations.md
+          - guide/internet.md
       - NCCL:
           - guide/gpu.md
-          - guide/clusters.md
-          - guide/gpu-lossy.md
           - guide/doctor.md
-          - guide/network.md
-      - Across the internet:
-          - guide/diloco.md
-          - guide/gossip.md
-          - guide/flower.md
-          - guide/torchft.md
       - Data:
           - guide/tensors.md
           - guide/files.md
           - guide/weight-sync.md
-          - guide/model-compression.md
   - Reference:
-      - Interfaces:
-          - reference/python.md
-          - reference/methods.md
-          - reference/cli.md
-          - reference/cpp.md
-          - reference/building.md
-          - reference/glossary.md
-      - Behavior:
-          - reference/ddp.md
-          - reference/sharding.md
-          - reference/networks.md
-          - reference/nccl.md
-          - reference/nccl-status.md
-          - reference/rehearsal.md
-          - reference/doctor.md
-          - reference/devices.md
-          - reference/integrations.md
-          - reference/backend.md
-          - reference/decentralized.md
-          - reference/mpi.md
-          - reference/tensors.md
-          - reference/testing.md
+      - reference/api.md
+      - reference/methods.md
+      - reference/nccl.md
+      - reference/glossary.md
       - Specifications:
           - spec/format.md
           - spec/store-format.md

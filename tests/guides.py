@@ -17,18 +17,23 @@ def page_of(name):
     return (ROOT / ("" if name == "README" else "docs/guide") / f"{name}.md").read_text()
 
 
-def snippets_of(name):
+def section_of(name):
     """After a `#`, the name may have the heading of a section."""
     text = page_of(name)
     if heading := name.partition("#")[2]:
         text = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    return text
+
+
+def snippets_of(name):
+    return re.findall(r"```python\n(.*?)```", section_of(name), re.DOTALL)
 
 
 def run_guide(name, folder, before="", after=""):
     """Return what each rank prints. before, after: code to run with the script's."""
     page = page_of(name)
-    world = int(re.search(r"(?<!-- )torchrun --nproc-per-node (\d) train\.py", page)[1])
+    command = r"(?<!-- )torchrun --nproc-per-node (\d) train\.py"
+    world = int(re.search(command, section_of(name) + page)[1])
     code = snippets_of(name)[0]
     if "in place of `attach` in [the DDP script]" in page:
         start, end = re.split(r"^state = .*\n", snippets_of("ddp")[0], flags=re.MULTILINE)

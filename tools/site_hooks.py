@@ -58,7 +58,7 @@ def page_text(path: str) -> str:
         return f"# {path}\n\n" + "".join(f"- [{name}]({source.name}/{name})\n" for name in names)
     text = source.read_text(encoding="utf-8")
     if source.suffix == ".md":
-        return text + _DOCSTRINGS if path == "docs/reference/python.md" else text
+        return text + _DOCSTRINGS if path == "docs/reference/api.md" else text
     return f"# {path}\n\n````{_LANGUAGES.get(source.suffix, 'text')}\n{text.rstrip()}\n````\n"
 
 

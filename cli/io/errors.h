@@ -11,7 +11,7 @@
 
 namespace gradwire::cli {
 
-/// Documented in docs/reference/cli.md and in --help; they never change.
+/// Documented in docs/guide/files.md and in --help; they never change.
 enum ExitCode : int {
   kExitOk = 0,
   kExitUsage = 1,

@@ -1,5 +1,5 @@
 // Chooses a method for each tensor of a model, under a limit on size or on error. A reconstruction
-// of AdaDeep's per-layer choice (Liu et al. 2020); see docs/guide/model-compression.md.
+// of AdaDeep's per-layer choice (Liu et al. 2020); see docs/guide/tensors.md.
 #pragma once
 
 #include <cstdint>

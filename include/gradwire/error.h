@@ -21,7 +21,7 @@ enum class ErrorKind : std::uint8_t {
 /// Name of a kind as it stands in messages and in the Python classes ("corrupt", ...).
 const char* error_kind_name(ErrorKind kind) noexcept;
 
-/// Reports bad input and failed exchanges. docs/reference/cpp.md lists the other exceptions.
+/// Reports bad input and failed exchanges. docs/reference/api.md lists the other exceptions.
 class Error : public std::runtime_error {
  public:
   Error(ErrorKind kind, const std::string& message) : std::runtime_error(message), kind_(kind) {}

@@ -1,5 +1,5 @@
 // CHOCO-Gossip (Koloskova, Stich, Jaggi 2019): ranks approach the mean of their values by sending
-// compressed differences to their neighbors in a graph. See docs/guide/gossip.md.
+// compressed differences to their neighbors in a graph. See docs/guide/internet.md.
 #pragma once
 
 #include <cstdint>

@@ -108,7 +108,7 @@ enum class LossyArray : std::uint8_t {
 /// momenta, learned thresholds. Buckets of any cut refer to it.
 ///
 /// A training loop exchanges every bucket, calls `end_step`, and shows `warning` to its user. It
-/// must also make sure that `momentum` is applied only once. docs/reference/cpp.md has the details.
+/// must also make sure that `momentum` is applied only once. docs/reference/api.md has the details.
 ///
 /// Different buckets of a state may run on different threads, whose calls then take turns. Call
 /// `end_step`, `save`, `load`, `forget_tensors`, the array views and the functions of a learned

@@ -1,5 +1,5 @@
 // Optimus-CC (Song et al. 2023): low-rank activation gradients between pipeline stages.
-// See docs/guide/pipeline.md.
+// See docs/guide/backend.md.
 #pragma once
 
 #include <cstddef>

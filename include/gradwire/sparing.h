@@ -1,5 +1,5 @@
 // Which tensors of a model lossy compression leaves exact. Files, batches and version stores all
-// follow this rule, which docs/reference/tensors.md describes.
+// follow this rule, which docs/guide/tensors.md describes.
 #pragma once
 
 #include <cstdint>

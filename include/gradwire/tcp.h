@@ -26,7 +26,7 @@ struct InterfaceChoice {
   bool is_loopback = false;
 };
 
-/// Applies the rule of docs/reference/networks.md. `remote_addresses` are what ranks on other hosts
+/// Applies the rule of docs/guide/networks.md. `remote_addresses` are what ranks on other hosts
 /// have chosen when they knew of no others. Throws invalid_argument if those cannot reach this one.
 InterfaceChoice choose_interface(const std::string& store_host,
                                  std::span<const std::string> remote_addresses);

@@ -141,7 +141,7 @@ def test_the_doctor_for_attach_warns_of_nothing(tmp_path, size):
 
 def test_the_script_of_the_guide_to_gpus(tmp_path):
     after = "print(device.type, dist.get_backend(), model.module.weight.sum().item())\n"
-    first, second = run_guide("gpu-lossy", tmp_path, after=after)
+    first, second = run_guide("ddp#On GPUs", tmp_path, after=after)
     assert first == second
     assert first.startswith("cuda nccl")
 
@@ -159,8 +159,9 @@ def test_the_script_of_the_guide_to_deepspeed(tmp_path):
 @pytest.mark.parametrize(
     "name",
     [
-        *"README backend ddp diloco frameworks fsdp gossip lossy nodes pipeline".split(),  # noqa: SIM905
-        *["sharded-optimizer", "tensor-parallel"],
+        *["README", "backend", "ddp", "integrations", "lossy", "networks", "sharding"],
+        *["backend#Pipelines", "internet#DiLoCo", "internet#Gossip"],
+        *["sharding#ShardedOptimizer", "sharding#Tensor and expert parallelism"],
         *["lossy#Choosing a method", "lossy#A method per tensor", "lossy#Quantizing on the device"],
     ],
 )
@@ -172,7 +173,7 @@ def test_a_script_for_cpus_also_runs_on_a_machine_with_gpus(name, tmp_path):
 
 
 def test_the_guides_lines_for_hsdp_on_gpus(tmp_path):
-    mesh, _, attach, save = snippets_of("fsdp")[-1].splitlines()
+    mesh, _, attach, save = snippets_of("sharding#Lossy gradients")[0].splitlines()
     after = f"""
 import torch.distributed.checkpoint as dcp
 from torch.distributed import init_device_mesh
@@ -188,7 +189,7 @@ weights, moments = get_state_dict(model, optimizer)
 {save}
 print(*dcp.FileSystemReader(folder).read_metadata().state_dict_metadata)
 """
-    assert all("gradwire." in keys for keys in run_guide("gpu-lossy", tmp_path, after=after))
+    assert all("gradwire." in keys for keys in run_guide("ddp#On GPUs", tmp_path, after=after))
 
 
 @pytest.mark.exhaustive

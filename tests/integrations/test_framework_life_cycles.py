@@ -140,7 +140,7 @@ def test_the_trainer_saves_and_resumes_a_sharded_optimizer(tmp_path):
 
 def test_the_guides_script_logs_its_bytes(tmp_path):
     pytest.importorskip("transformers")
-    assert "gradwire/sent_bytes" in run_guide("frameworks", tmp_path)[0]
+    assert "gradwire/sent_bytes" in run_guide("integrations", tmp_path)[0]
 
 
 def check_fabric(rank, world):

@@ -349,7 +349,7 @@ def test_the_guides_command_for_nccl_tests_turns_compression_off(with_remote_nod
     program = tmp_path / "all_reduce_perf"
     program.write_text('#!/bin/sh\necho "$(hostname) $NCCL_NET $NCCL_GRADWIRE_COMPRESS $1"')
     program.chmod(0o755)
-    guide = (ROOT / "docs/guide/clusters.md").read_text()
+    guide = (ROOT / "docs/guide/gpu.md").read_text()
     words = re.search(r"(?m)^gradwire nccl (.* all_reduce_perf .*)", guide)[1].split()
     done = with_remote_nodes(*words, PATH=f"{tmp_path}:{os.environ['PATH']}")
     assert done.returncode == 0, done.stderr

@@ -182,12 +182,10 @@ def run_cpp(code: str, folder: Path, prefix: Path) -> None:
     [
         "README.md",
         "docs/guide/files.md",
-        "docs/guide/model-compression.md",
         "docs/guide/tensors.md",
         "docs/guide/weight-sync.md",
         "docs/papers/codec.md",
-        "docs/reference/cpp.md",
-        "docs/reference/tensors.md",
+        "docs/reference/api.md",
     ],
 )
 def test_the_snippets_of_the_manual_run(page: str, prefix: Path, folder: Path) -> None:

@@ -56,7 +56,7 @@ def test_every_field_and_reason_is_documented(record):
     names = set(re.findall(r'"(\w+)":', json.dumps(record)))
     for source in ("reporting/record_json.cc", "coding/causes.cc", "history/statistics.h"):
         names |= set(re.findall(r'"([a-z_]+)"', (ROOT / "src/nccl" / source).read_text()))
-    pages = [ROOT / "docs/guide/troubleshooting.md", *ROOT.glob("docs/reference/nccl*.md")]
+    pages = [ROOT / "docs/guide/troubleshooting.md", ROOT / "docs/reference/nccl.md"]
     text = "".join(page.read_text() for page in pages)
     assert not names - set(re.findall(r"[`.](\w+)(?=[`.])", text))
 

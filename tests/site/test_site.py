@@ -19,7 +19,7 @@ def test_the_python_reference_has_every_public_name_with_its_docstring(package):
     texts = {entry["location"]: entry["text"] for entry in index["docs"]}
     for name in set(package.__all__) - {"__version__"}:
         first_word = re.search(r"\w+", getattr(package, name).__doc__)[0]
-        assert first_word in texts[f"reference/python.html#{package.__name__}.{name}"], name
+        assert first_word in texts[f"reference/api.html#{package.__name__}.{name}"], name
 
 
 def test_every_link_and_image_is_on_the_site():

@@ -1,5 +1,5 @@
 """gradwire in training frameworks.
 
 The modules ``transformers``, ``lightning``, ``accelerate``, ``flower`` and ``torchft`` each need
-the extra of the same name. See frameworks.md, flower.md and torchft.md in docs/guide.
+the extra of the same name. See docs/guide/integrations.md.
 """

@@ -1,4 +1,4 @@
-"""A losslessly compressing process group for torchft. See docs/guide/torchft.md."""
+"""A losslessly compressing process group for torchft. See docs/guide/integrations.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-// Which processes of a node form one job: docs/reference/nccl-status.md.
+// Which processes of a node form one job: docs/reference/nccl.md.
 #pragma once
 
 #include <cstdint>

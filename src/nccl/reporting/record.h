@@ -1,4 +1,4 @@
-// What a rank knows about its traffic and memory at one moment: docs/reference/nccl-status.md.
+// What a rank knows about its traffic and memory at one moment: docs/reference/nccl.md.
 #pragma once
 
 #include "nccl/history/shared_limits.h"

@@ -24,12 +24,12 @@ print(hash(tuple(model.module.weight.flatten().tolist())))
     [
         ("README", 95),
         ("ddp", 95),
-        pytest.param("fsdp", 95, marks=pytest.mark.slow),
-        pytest.param("nodes", 95, marks=pytest.mark.slow),
+        pytest.param("sharding", 95, marks=pytest.mark.slow),
+        pytest.param("networks", 95, marks=pytest.mark.slow),
         ("lossy", 15),
         ("lossy#Choosing a method", 5),
         ("lossy#Quantizing on the device", 30),
-        pytest.param("tensor-parallel", 10, marks=pytest.mark.slow),
+        pytest.param("sharding#Tensor and expert parallelism", 10, marks=pytest.mark.slow),
     ],
 )
 def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
@@ -40,17 +40,17 @@ def test_a_guide_sends_fewer_bytes(name, most, tmp_path):
 @pytest.mark.slow
 def test_the_guides_delta_gathers_halve_the_bytes_between_nodes(tmp_path):
     before = 'import os\nos.environ["GRADWIRE_NODE"] = os.environ["RANK"]\n'
-    for text in run_guide("fsdp", tmp_path, before):
+    for text in run_guide("sharding", tmp_path, before):
         assert 0 < float(re.search(r"([\d.]+)%", text)[1]) < 50
 
 
 @pytest.mark.parametrize(
     ("name", "files"),
     [
-        ("sharded-optimizer", ["last.pt"]),
-        ("diloco", ["diloco-0.pt", "diloco-1.pt"]),
-        ("gossip", ["gossip-0.pt", "gossip-1.pt"]),
-        ("gpu-lossy", []),
+        ("sharding#ShardedOptimizer", ["last.pt"]),
+        ("internet#DiLoCo", ["diloco-0.pt", "diloco-1.pt"]),
+        ("internet#Gossip", ["gossip-0.pt", "gossip-1.pt"]),
+        ("ddp#On GPUs", []),
     ],
 )
 @pytest.mark.slow
@@ -113,4 +113,4 @@ for half in batch.chunk(2):
 assert not model[0]._forward_hooks.get(handle.id)
 assert retried == [p.grad.to_local().tolist() for p in model.parameters()]
 """
-    run_guide("fsdp", tmp_path, after=check)
+    run_guide("sharding", tmp_path, after=check)

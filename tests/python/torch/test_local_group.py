@@ -26,7 +26,7 @@ def node_of(*nodes):
 def two_nodes_act_like_two_ranks(rank, world):
     """The ranks of a node get the same batch, so that their mean is exact."""
     node, across = node_of([0, 2], [1, 3]), node_of([0, 1], [2, 3])
-    page = (Path(__file__).parents[3] / "docs/guide/nodes.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guide/networks.md").read_text()
     (code,) = re.findall(r"```python\n([^`]*local_group[^`]*)```", page)
     os.environ["GROUP_RANK"] = str(rank // 2)
     exec(code, names := {"gradwire": gradwire, "model": wrapped()})

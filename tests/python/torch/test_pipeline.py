@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
-GUIDE = Path(__file__).parents[3] / "docs/guide/pipeline.md"
+GUIDE = Path(__file__).parents[3] / "docs/guide/backend.md"
 WIDTH, WORDS, RANK, BATCHES, ROWS = 16, 20, 2, 4, 12
 SPEC = "optimus(matrix_rank=2,replica_rank=2)"
 LINKS_ONLY = "optimus(matrix_rank=2,stages=0)"
@@ -286,7 +286,7 @@ def check_failures(groups, rank, saved):
 def check_guide(rank, folder):
     dist.barrier()
     dist.destroy_process_group()
-    snippet = re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+    snippet = re.search(r"## Pipelines.*?```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
     place = f'"gradwire", "file://{folder}/store", rank={rank}, world_size=4'
     exec(snippet.replace('"gradwire"', place), names := {})
     if rank % 2:

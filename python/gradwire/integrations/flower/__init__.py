@@ -1,4 +1,4 @@
-"""Compressed weights and updates for Flower. See docs/guide/flower.md.
+"""Compressed weights and updates for Flower. See docs/guide/integrations.md.
 
 Add ``gradwire_mod`` to the ClientApp and wrap the ServerApp's strategy in ``GradwireStrategy``.
 """

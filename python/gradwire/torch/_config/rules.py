@@ -32,7 +32,7 @@ class Rule:
     ``?``, ``[abc]``; ``*`` takes dots as well; ``a|b`` is one or the other. A tied parameter meets
     it by any of its names. spec: a lossy method, "lossless(...)", or "none", which is
     "lossless(coder=stored)". role: "embedding", "norm", "bias" or "head" (see
-    docs/reference/ddp.md). min_elements, max_elements: of the whole parameter, both included.
+    docs/guide/ddp.md). min_elements, max_elements: of the whole parameter, both included.
 
     It is checked by ``attach`` or ``hook``, so that other ranks are told.
 
