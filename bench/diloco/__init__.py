@@ -1,1 +1,1 @@
-"""Benchmarks of DiLoCo; docs/benchmarks/diloco.md has the results."""
+"""Benchmarks of DiLoCo; docs/benchmarks/training.md has the results."""

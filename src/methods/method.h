@@ -1,4 +1,4 @@
-// The interface of a lossy method. docs/internals/extending.md shows how to add one.
+// The interface of a lossy method. docs/internals/architecture.md shows how to add one.
 #pragma once
 
 #include <memory>
