@@ -1,11 +1,12 @@
 #include "stages/entropy/code_lengths.h"
 
 #include <algorithm>
+#include <bit>
 #include <cassert>
 #include <cstddef>
 #include <numeric>
 
-#include "stages/entropy/fixed_log2.h"
+#include "base/simd/simd.h"
 
 namespace gradwire::entropy {
 namespace {
@@ -156,6 +157,103 @@ std::size_t largest(const Values& frequencies) {
                                   frequencies.begin());
 }
 
+/// The slots that frequencies have above a ceiling.
+std::uint32_t slots_above(const Values& frequencies, std::uint16_t ceiling) {
+  std::uint16_t sum = 0;
+  for (const std::uint16_t frequency : frequencies)
+    sum = static_cast<std::uint16_t>(sum + std::max(frequency, ceiling) - ceiling);
+  return sum;
+}
+
+/// Has the effect of taking a slot from the first of the largest frequencies, `excess` times.
+void take_from_largest(Values& frequencies, std::uint32_t excess) {
+  // The lowest ceiling that takes no more than the excess.
+  std::uint16_t ceiling = frequencies[largest(frequencies)];
+  for (auto step = static_cast<std::uint16_t>(std::bit_floor(excess)); step > 0; step /= 2) {
+    if (step >= ceiling) continue;
+    const auto lower = static_cast<std::uint16_t>(ceiling - step);
+    if (slots_above(frequencies, lower) <= excess) ceiling = lower;
+  }
+  excess -= slots_above(frequencies, ceiling);
+  for (std::uint16_t& frequency : frequencies) {
+    if (frequency < ceiling) continue;
+    frequency = static_cast<std::uint16_t>(excess > 0 ? ceiling - 1 : ceiling);
+    excess -= excess > 0 ? 1 : 0;
+  }
+}
+
+/// Slot f + 1 saves a symbol weight * ln(1 + 1 / f) nats, which is weight / divisor(f) to within
+/// 0.2%. So the best frequencies are an apportionment by these divisors, as of seats to parties.
+/// It takes only basic arithmetic, which has the same results on every CPU.
+class Apportionment {
+ public:
+  explicit Apportionment(std::span<const std::uint64_t> weights) {
+    for (std::size_t s = 0; s < weights.size(); ++s) {
+      weights_[count_] = static_cast<double>(static_cast<std::int64_t>(weights[s]));
+      symbols_[count_] = static_cast<std::uint8_t>(s);
+      count_ += weights[s] > 0 ? 1 : 0;
+    }
+  }
+
+  Values frequencies(std::uint64_t total) {
+    // Rare symbols get more than their share, so the second scale makes up for the first's error.
+    const auto missing_at = [&](double slots) {
+      return simd::dispatch([&] { return round_shares(slots / static_cast<double>(total)); });
+    };
+    int missing = missing_at(kFrequencySum);
+    if (missing != 0) missing = missing_at(static_cast<int>(kFrequencySum) + missing);
+    if (missing != 0) settle(missing);
+    Values frequencies{};
+    for (std::size_t i = 0; i < count_; ++i)
+      frequencies[symbols_[i]] = static_cast<std::uint16_t>(slots_[i]);
+    return frequencies;
+  }
+
+ private:
+  static double divisor(int slots) { return slots + 0.5 - 1 / (12.0 * slots + 6); }
+
+  /// Gives each symbol the slots whose divisors its share reaches. Returns how many are left.
+  int round_shares(double scale) {
+    int missing = kFrequencySum;
+    for (std::size_t i = 0; i < count_; ++i) {
+      const double share = weights_[i] * scale;
+      const int whole = std::max(static_cast<int>(share), 1);
+      slots_[i] = whole + static_cast<int>(share >= divisor(whole));
+      missing -= slots_[i];
+    }
+    return missing;
+  }
+
+  /// Adds the slots that save most, or removes those that save least.
+  void settle(int missing) {
+    const int step = missing > 0 ? 1 : -1;
+    // Positive doubles have the order of their bits. The lowest byte is replaced by the index.
+    const auto claim = [&](std::size_t i) -> std::uint64_t {
+      if (slots_[i] + step == 0) return 0;
+      const double priority =
+          step > 0 ? weights_[i] / divisor(slots_[i]) : divisor(slots_[i] - 1) / weights_[i];
+      return (std::bit_cast<std::uint64_t>(priority) | 255) - i;
+    };
+    std::array<std::uint64_t, 2 * kMaxSymbols> tree;  // A node has the larger of its children.
+    const auto join = [&](std::size_t node) {
+      tree[node] = std::max(tree[2 * node], tree[2 * node + 1]);
+    };
+    for (std::size_t i = 0; i < count_; ++i) tree[count_ + i] = claim(i);
+    for (std::size_t node = count_ - 1; node > 0; --node) join(node);
+    for (; missing != 0; missing -= step) {
+      const std::size_t i = 255 - (tree[1] & 255);
+      slots_[i] += step;
+      tree[count_ + i] = claim(i);
+      for (std::size_t node = (count_ + i) / 2; node > 0; node /= 2) join(node);
+    }
+  }
+
+  std::size_t count_ = 0;  ///< of the symbols that occur
+  std::array<double, kMaxSymbols> weights_;
+  std::array<std::uint8_t, kMaxSymbols> symbols_;
+  std::array<int, kMaxSymbols> slots_;
+};
+
 }  // namespace
 
 Values code_lengths(std::span<const std::uint64_t> weights, unsigned limit) {
@@ -211,32 +309,19 @@ Values normalised_frequencies(std::span<const std::uint64_t> weights) {
     frequencies[s] = static_cast<std::uint16_t>(std::max<std::uint64_t>(1, share));
     sum += frequencies[s];
   }
-  for (; sum > kFrequencySum; --sum) --frequencies[largest(frequencies)];
+  if (sum > kFrequencySum) {
+    take_from_largest(frequencies, sum - kFrequencySum);
+    return frequencies;
+  }
   std::uint16_t& top = frequencies[largest(frequencies)];
   top = static_cast<std::uint16_t>(top + (kFrequencySum - sum));
   return frequencies;
 }
 
 Values best_frequencies(std::span<const std::uint64_t> weights) {
-  Values frequencies = normalised_frequencies(weights);
-  const auto change = [&](std::size_t s, unsigned from) {  // of the bits, by one more slot
-    return weights[s] * (fixed_log2(from + 1) - fixed_log2(from));
-  };
-  // An exchange of a slot always makes the code shorter, so that there is an end to it.
-  for (;;) {
-    std::size_t taker = 0, giver = 0;
-    std::uint64_t gain = 0, loss = UINT64_MAX;
-    for (std::size_t s = 0; s < weights.size(); ++s) {
-      const unsigned frequency = frequencies[s];
-      if (weights[s] == 0) continue;
-      if (const auto more = change(s, frequency); more > gain) taker = s, gain = more;
-      if (frequency < 2) continue;
-      if (const auto less = change(s, frequency - 1u); less < loss) giver = s, loss = less;
-    }
-    if (taker == giver || gain <= loss) return frequencies;
-    ++frequencies[taker];
-    --frequencies[giver];
-  }
+  assert(weights.size() <= kMaxSymbols);
+  const std::uint64_t total = std::accumulate(weights.begin(), weights.end(), std::uint64_t{0});
+  return total == 0 ? normalised_frequencies(weights) : Apportionment(weights).frequencies(total);
 }
 
 }  // namespace gradwire::entropy

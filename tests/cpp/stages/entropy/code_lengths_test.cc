@@ -1,5 +1,8 @@
 #include "stages/entropy/code_lengths.h"
 
+#include <algorithm>
+#include <cmath>
+#include <limits>
 #include <numeric>
 #include <queue>
 
@@ -186,6 +189,50 @@ TEST(BestFrequencies, CostNoMoreThanRoundedOnes) {
         static_cast<double>(std::accumulate(weights.begin(), weights.end(), std::uint64_t{0}));
     const double rounded = bits_under(weights, normalised_frequencies(weights));
     ASSERT_LE(bits_under(weights, best), rounded + n / 65536);
+  }
+}
+
+/// Many rare symbols, which get more than their share, and a few frequent ones with ties.
+Weights mostly_rare(std::mt19937_64& random) {
+  Weights weights(2 + random() % 255);
+  const std::uint64_t frequent = 1 + random() % 40;
+  for (auto& weight : weights)
+    weight = random() % 64 < frequent ? (1 + random() % 5) * 1000 : random() % 12;
+  weights[0] += 1;
+  return weights;
+}
+
+TEST(BestFrequencies, AreOptimalWhereMostSymbolsAreRare) {
+  std::mt19937_64 random(9);
+  for (int trial = 0; trial < 300; ++trial) {
+    const Weights weights = mostly_rare(random);
+    const Values best = best_frequencies(weights);
+    ASSERT_EQ(std::accumulate(best.begin(), best.end(), 0U), 4096U);
+    double gain = 0, loss = std::numeric_limits<double>::infinity();
+    for (std::size_t s = 0; s < weights.size(); ++s) {
+      const auto weight = static_cast<double>(weights[s]);
+      if (best[s] > 0) gain = std::max(gain, weight * std::log1p(1.0 / best[s]));
+      if (best[s] > 1) loss = std::min(loss, weight * std::log1p(1.0 / (best[s] - 1)));
+    }
+    ASSERT_LE(gain, 1.002 * loss) << trial;  // That is the error of the first slot's divisor.
+  }
+}
+
+TEST(NormalisedFrequencies, TakeAnExcessFromTheFirstLargestSlotBySlot) {
+  std::mt19937_64 random(10);
+  for (int trial = 0; trial < 300; ++trial) {
+    const Weights weights = mostly_rare(random);
+    const std::uint64_t total = std::accumulate(weights.begin(), weights.end(), std::uint64_t{0});
+    Values expected{};
+    for (std::size_t s = 0; s < weights.size(); ++s) {
+      if (weights[s] > 0)
+        expected[s] =
+            static_cast<std::uint16_t>(std::max(weights[s] * 4096 / total, std::uint64_t{1}));
+    }
+    int excess = std::accumulate(expected.begin(), expected.end(), -4096);
+    for (; excess > 0; --excess) --*std::ranges::max_element(expected);
+    for (; excess < 0; ++excess) ++*std::ranges::max_element(expected);
+    ASSERT_EQ(normalised_frequencies(weights), expected) << trial;
   }
 }
 
