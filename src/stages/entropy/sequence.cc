@@ -12,7 +12,7 @@ namespace gradwire::entropy {
 namespace {
 
 /// Below this, building the big lookup table costs more than it saves.
-constexpr std::uint64_t kShortSymbols = 8192;
+constexpr std::uint64_t kShortSymbols = 1024;
 
 std::shared_ptr<const SequenceEncoder> new_encoder(const Table& table, std::uint64_t symbols) {
   if (table.coder == CoderId::ans) return std::make_shared<AnsEncoder>(table);
