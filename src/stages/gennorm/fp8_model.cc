@@ -63,11 +63,13 @@ ByteWeights symbol_weights(DType dtype, const ByteWeights& counts, const Gennorm
   const auto mass_from = [&](std::size_t bits) {
     return bits > last ? 0 : distribution.below(-(values[bits - 1] + values[bits]) / 2);
   };
-  const double scale =
-      modeled_share / std::max(2 * mass_from(first), std::numeric_limits<double>::min());
-  for (std::size_t bits = first; bits <= last; ++bits)
-    weights[bits] = weights[kSignBit + bits] =
-        weight_of(scale * (mass_from(bits) - mass_from(bits + 1)));
+  double mass = mass_from(first);
+  const double scale = modeled_share / std::max(2 * mass, std::numeric_limits<double>::min());
+  for (std::size_t bits = first; bits <= last; ++bits) {
+    const double rest = mass_from(bits + 1);
+    weights[bits] = weights[kSignBit + bits] = weight_of(scale * (mass - rest));
+    mass = rest;
+  }
   return weights;
 }
 

@@ -1,25 +1,96 @@
 #include "stages/gennorm/likelihood.h"
 
 #include <algorithm>
+#include <array>
+#include <bit>
+#include <cmath>
+#include <cstdint>
+#include <limits>
 #include <numbers>
 #include <vector>
 
 #include "base/numeric/portable_math.h"
+#include "base/simd/simd.h"
+#include "base/simd/unroll.h"
 
 namespace gradwire::gennorm {
 namespace {
+
+// These forms of the logarithm and the exponential have no branch and no integer conversion, so
+// loops over them vectorize. They are accurate to about 1e-14.
+
+/// Adding it to a small number leaves the nearest integer in the low bits.
+constexpr double kRounder = 0x1.8p52;
+
+/// Returns log2(x) for a positive, normal x.
+inline double binary_log(double x) noexcept {
+  constexpr auto kLeastMantissa = std::bit_cast<std::uint64_t>(std::numbers::sqrt2 / 2);
+  const auto bits = std::bit_cast<std::uint64_t>(x);
+  const std::uint64_t biased = (bits + std::bit_cast<std::uint64_t>(1.0) - kLeastMantissa) >> 52U;
+  const auto mantissa = std::bit_cast<double>(bits - ((biased - 1023) << 52U));
+  const double exponent =
+      std::bit_cast<double>(std::bit_cast<std::uint64_t>(kRounder) + biased) - (kRounder + 1023);
+  const double z = (mantissa - 1) / (mantissa + 1);
+  double series = 1.0 / 17;
+  GRADWIRE_UNROLL
+  for (int k = 15; k >= 1; k -= 2) series = series * (z * z) + 1.0 / k;
+  return exponent + 2 * std::numbers::log2e * z * series;
+}
+
+/// Returns 2^x for x from -1022 to 0.
+inline double power_of_two(double x) noexcept {
+  constexpr auto kTaylor = [] {
+    std::array<double, 12> terms{1};
+    for (unsigned k = 1; k < terms.size(); ++k) terms[k] = terms[k - 1] * std::numbers::ln2 / k;
+    return terms;
+  }();
+  const double rounded = x + kRounder;
+  const double r = x - (rounded - kRounder);
+  double even = kTaylor[10];
+  double odd = kTaylor[11];
+  GRADWIRE_UNROLL
+  for (unsigned k = 10; k > 0; k -= 2) {
+    even = even * (r * r) + kTaylor[k - 2];
+    odd = odd * (r * r) + kTaylor[k - 1];
+  }
+  return (even + odd * r) *
+         std::bit_cast<double>((std::bit_cast<std::uint64_t>(rounded) + 1023) << 52U);
+}
+
+constexpr std::size_t kLanes = 16;
+
+/// Returns the sum of counts * 2^(beta * logs), for a multiple of kLanes. The order of the
+/// additions is the same for every width of vectors.
+inline double sum_of_powers(std::span<const double> logs, std::span<const double> counts,
+                            double beta) noexcept {
+  const double least = -1000 / beta;  // The sum is at least 1, so such powers do not count.
+  std::array<double, kLanes> sums{};
+  for (std::size_t first = 0; first < logs.size(); first += kLanes) {
+    std::array<double, kLanes> x;
+    for (std::size_t i = 0; i < kLanes; ++i) x[i] = std::max(logs[first + i], least);
+    for (std::size_t i = 0; i < kLanes; ++i)
+      sums[i] += counts[first + i] * power_of_two(beta * x[i]);
+  }
+  double sum = 0;
+  for (const double part : sums) sum += part;
+  return sum;
+}
 
 /// For a given beta, the best alpha has a closed form: alpha^beta = beta * mean(|x|^beta). So the
 /// search is over beta alone. Magnitudes are in units of the largest, so that no power overflows.
 class ProfileLikelihood {
  public:
   explicit ProfileLikelihood(std::span<const Magnitude> magnitudes)
-      : magnitudes_(magnitudes), unit_(magnitudes.back().value) {
-    logs_.reserve(magnitudes.size());
-    for (const Magnitude& magnitude : magnitudes) {
-      logs_.push_back(natural_log(magnitude.value / unit_));
-      total_ += magnitude.count;
-    }
+      : unit_(magnitudes.back().value),
+        logs_((magnitudes.size() + kLanes - 1) / kLanes * kLanes),
+        counts_(logs_.size()) {
+    simd::dispatch([&, log_unit = binary_log(unit_)] {
+      for (std::size_t i = 0; i < magnitudes.size(); ++i) {
+        logs_[i] = binary_log(magnitudes[i].value) - log_unit;
+        counts_[i] = magnitudes[i].count;
+      }
+    });
+    for (const Magnitude& magnitude : magnitudes) total_ += magnitude.count;
   }
 
   double alpha(double beta) const { return unit_ * exponential(log_alpha(beta)); }
@@ -31,16 +102,13 @@ class ProfileLikelihood {
 
  private:
   double log_alpha(double beta) const {
-    double sum = 0;
-    for (std::size_t i = 0; i < logs_.size(); ++i)
-      sum += magnitudes_[i].count * exponential(beta * logs_[i]);
+    const double sum = simd::dispatch([&] { return sum_of_powers(logs_, counts_, beta); });
     return natural_log(beta * sum / total_) / beta;
   }
 
-  std::span<const Magnitude> magnitudes_;
   double unit_;
   double total_ = 0;
-  std::vector<double> logs_;
+  std::vector<double> logs_, counts_;
 };
 
 struct Trial {
@@ -48,42 +116,68 @@ struct Trial {
   double cost;
 };
 
+/// The best trial, between two that are no better. At an end of the range, it is also one of them.
+struct Bracket {
+  Trial low, best, high;
+};
+
 /// Tries every half octave, which includes the Laplace and the normal distribution.
-Trial best_on_grid(const ProfileLikelihood& likelihood) {
-  constexpr unsigned kRowsPerStep = 8;
-  Trial best{.beta = kLeastBeta, .cost = likelihood.cost(kLeastBeta)};
-  for (unsigned row = kRowsPerStep; row < kBetaRows; row += kRowsPerStep) {
-    const double beta = beta_of_row(row);
-    if (const double cost = likelihood.cost(beta); cost < best.cost)
-      best = {.beta = beta, .cost = cost};
+Bracket best_on_grid(const ProfileLikelihood& likelihood) {
+  std::array<Trial, 13> grid;
+  for (unsigned i = 0; i < grid.size(); ++i) {
+    const double beta = kLeastBeta * (1U << i / 2) * (i % 2 == 0 ? 1 : std::numbers::sqrt2);
+    grid[i] = {.beta = beta, .cost = likelihood.cost(beta)};
   }
-  return best;
+  static_assert(kMostBeta == kLeastBeta * 64);
+  const auto best =
+      static_cast<std::size_t>(std::ranges::min_element(grid, {}, &Trial::cost) - grid.begin());
+  return {.low = grid[best == 0 ? 0 : best - 1],
+          .best = grid[best],
+          .high = grid[std::min(best + 1, grid.size() - 1)]};
 }
 
-/// This is a golden-section search between the grid's neighbors of `best`.
-Trial refined(const ProfileLikelihood& likelihood, Trial best) {
-  constexpr int kSteps = 28;  // They leave beta uncertain by about one part in a million.
+/// Returns the step from `best` to the vertex of the parabola through three trials, or infinity.
+double step_to_vertex(Trial best, Trial second, Trial third) {
+  const double a = (second.beta - best.beta) * (third.cost - best.cost);
+  const double b = (third.beta - best.beta) * (second.cost - best.cost);
+  if (a == b) return std::numeric_limits<double>::infinity();
+  return ((second.beta - best.beta) * a - (third.beta - best.beta) * b) / (2 * (a - b));
+}
+
+/// Takes parabolic steps while they shrink quickly, and golden sections otherwise (Brent 1973).
+/// That leaves beta uncertain by about one part in a million.
+double refined(const ProfileLikelihood& likelihood, const Bracket& bracket) {
   constexpr double kSection = 2 - std::numbers::phi;
-  double low = std::max(kLeastBeta, best.beta / std::numbers::sqrt2);
-  double high = std::min(kMostBeta, best.beta * std::numbers::sqrt2);
-  for (int step = 0; step < kSteps; ++step) {
-    const bool goes_up = high - best.beta > best.beta - low;
-    const double beta = best.beta + kSection * ((goes_up ? high : low) - best.beta);
-    if (const double cost = likelihood.cost(beta); cost < best.cost) {
-      (goes_up ? low : high) = best.beta;
-      best = {.beta = beta, .cost = cost};
+  const double tolerance = 5e-7 * bracket.best.beta;
+  Trial best = bracket.best, second = bracket.low, third = bracket.high;
+  if (third.cost < second.cost) std::swap(second, third);
+  double low = bracket.low.beta, high = bracket.high.beta;
+  double last_step = high - low, earlier_step = last_step;
+  while (std::max(high - best.beta, best.beta - low) > 2 * tolerance) {
+    const double wider_side = (high - best.beta > best.beta - low ? high : low) - best.beta;
+    double step = step_to_vertex(best, second, third);
+    if (std::abs(step) < earlier_step / 2 && best.beta + step > low && best.beta + step < high) {
+      earlier_step = last_step;
+      if (std::abs(step) < tolerance) step = std::copysign(tolerance, wider_side);
     } else {
-      (goes_up ? high : low) = beta;
+      earlier_step = std::abs(wider_side);
+      step = kSection * wider_side;
     }
+    last_step = std::abs(step);
+    Trial next{.beta = best.beta + step, .cost = likelihood.cost(best.beta + step)};
+    if (next.cost < best.cost) std::swap(next, best);
+    (next.beta < best.beta ? low : high) = next.beta;
+    if (next.cost < second.cost) std::swap(next, second);
+    if (next.cost < third.cost) third = next;
   }
-  return best;
+  return best.beta;
 }
 
 }  // namespace
 
 Gennorm most_likely(std::span<const Magnitude> magnitudes) {
   const ProfileLikelihood likelihood(magnitudes);
-  const double beta = refined(likelihood, best_on_grid(likelihood)).beta;
+  const double beta = refined(likelihood, best_on_grid(likelihood));
   return {.beta = beta, .alpha = likelihood.alpha(beta)};
 }
 

@@ -1,5 +1,5 @@
 // Finds the generalized normal distribution under which given magnitudes are most likely. It uses
-// only the arithmetic of base/numeric/portable_math.h, so the result is the same on every CPU.
+// only basic arithmetic in a fixed order, so the result is the same on every CPU.
 #pragma once
 
 #include <span>

@@ -6,6 +6,7 @@
 
 #include "gradwire/gennorm.h"
 #include "support/error_testing.h"
+#include "support/targets_testing.h"
 
 namespace gradwire {
 namespace {
@@ -34,9 +35,11 @@ TEST(PublicGennormFit, HasTheSameBitsOnEveryCpu) {
   std::vector<float> values;
   for (int i = 1; i <= 5000; ++i)
     values.push_back(static_cast<float>(i % 97 * (i % 89) * (i % 13)) / 7);
-  const GennormFit fit = fit_gennorm(values);
-  EXPECT_EQ(fit.beta, 0x1.588d4b3e8ad13p-1);
-  EXPECT_EQ(fit.alpha, 0x1.c4cbb5a5054d4p+9);
+  testing::on_every_target([&] {
+    const GennormFit fit = fit_gennorm(values);
+    EXPECT_EQ(fit.beta, 0x1.588d58706be14p-1);
+    EXPECT_EQ(fit.alpha, 0x1.c4cbe15a3f5c3p+9);
+  });
 }
 
 TEST(PublicGennormFit, TakesZerosAndConstants) {
