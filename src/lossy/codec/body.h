@@ -82,7 +82,7 @@ struct Outline {
   std::span<const std::uint32_t> indices = {};  ///< ascending; of flags, gaps (which may be
                                                 ///< exchanged for one another) and drawn
   std::uint64_t seed = 0;                       ///< drawn
-  double link_bytes_per_s = 0;                  ///< see write_packed; 0 in files
+  Link link_bytes_per_s = {};                   ///< see write_packed
 };
 
 /// Where a body's bytes went.

@@ -43,10 +43,17 @@ double estimate_coded_bytes(ByteSpan elements, std::size_t width) {
   return bits / 8 * static_cast<double>(n) / static_cast<double>(samples);
 }
 
-/// Bits per byte of the array without entropy coding.
+/// Bits per byte of the array without entropy coding. Packing must repay its byte for the width.
 unsigned uncoded_bits(DType dtype, ByteSpan elements) noexcept {
   if (dtype != DType::u8) return 8;
-  return static_cast<unsigned>(std::bit_width(largest_of(elements.data(), elements.size()) | 1));
+  const std::size_t n = elements.size();
+  const auto bits = static_cast<unsigned>(std::bit_width(largest_of(elements.data(), n) | 1));
+  return index_bytes(n, bits) + 1 < n ? bits : 8;
+}
+
+/// The bytes that write_uncoded appends.
+constexpr std::size_t uncoded_size(std::size_t n, unsigned bits) noexcept {
+  return (bits == 8 ? 1 : 2) + index_bytes(n, bits);
 }
 
 void write_uncoded(ByteSpan elements, unsigned bits, Bytes& out) {
@@ -177,32 +184,36 @@ void with_bits(unsigned bits, const Use& use) {
 
 }  // namespace
 
-bool entropy_coding_pays(DType dtype, ByteSpan elements, double link_bytes_per_s) {
-  if (!(link_bytes_per_s > 0)) return true;
-  if (std::isinf(link_bytes_per_s)) return false;
+bool entropy_coding_pays(DType dtype, ByteSpan elements, Link link_bytes_per_s) {
+  const double bandwidth = link_bytes_per_s.value_or(0);
+  if (!(bandwidth > 0)) return true;
+  if (std::isinf(bandwidth)) return false;
   const std::size_t n = elements.size() / element_size(dtype);
   const std::size_t size = index_bytes(elements.size(), uncoded_bits(dtype, elements));
   const double seconds = kSecondsPerArray + kSecondsPerElement * static_cast<double>(n);
-  const double break_even = static_cast<double>(size) - seconds * link_bytes_per_s;
+  const double break_even = static_cast<double>(size) - seconds * bandwidth;
   return break_even > 0 && estimate_coded_bytes(elements, element_size(dtype)) < break_even;
 }
 
+std::size_t uncoded_bytes(DType dtype, ByteSpan elements) noexcept {
+  return uncoded_size(elements.size(), uncoded_bits(dtype, elements));
+}
+
 void write_packed(DType dtype, std::span<const std::uint64_t> dims, ByteSpan elements,
-                  double link_bytes_per_s, lossless::EncoderMemory& memory, Bytes& body,
-                  Bytes& out) {
-  if (!entropy_coding_pays(dtype, elements, link_bytes_per_s))
-    return write_uncoded(elements, uncoded_bits(dtype, elements), out);
+                  Link link_bytes_per_s, lossless::EncoderMemory& memory, Bytes& body, Bytes& out) {
+  const unsigned bits = link_bytes_per_s ? uncoded_bits(dtype, elements) : 8;
+  const std::size_t uncoded = uncoded_size(elements.size(), bits);
+  if (uncoded <= 1 + kLeastBody || !entropy_coding_pays(dtype, elements, link_bytes_per_s))
+    return write_uncoded(elements, bits, out);
+  CompressOptions options;
+  options.checksum = false;
+  options.threads = std::min(threads_for(elements.size()), kMostEncoderThreads);
   body.clear();
-  if (elements.size() > kLeastBody) {
-    CompressOptions options;
-    options.checksum = false;
-    options.threads = std::min(threads_for(elements.size()), kMostEncoderThreads);
-    lossless::encode_tensor({dtype, dims, elements}, options, true, memory, body);
-  }
-  const bool pays = !body.empty() && body.size() < elements.size();
+  lossless::encode_tensor({dtype, dims, elements}, options, true, memory, body);
+  if (1 + body.size() >= uncoded) return write_uncoded(elements, bits, out);
   ByteWriter writer(out);
-  writer.u8(pays ? kCoded : kPlain);
-  writer.bytes(pays ? ByteSpan(body) : elements);
+  writer.u8(kCoded);
+  writer.bytes(body);
 }
 
 PackedView read_packed(const frame::Span& section, const char* field, DType dtype,

@@ -4,6 +4,8 @@
 // more can be read.
 #pragma once
 
+#include <optional>
+
 #include "base/buffer.h"
 #include "frame/sections.h"
 #include "lossless/chunk/scratch.h"
@@ -11,15 +13,20 @@
 
 namespace gradwire::lossy {
 
-/// Appends an array, which is coded as a tensor of these dims. `body` is working memory. Given a
-/// link bandwidth (0: none), entropy coding is skipped where it costs more time than it saves; u8
-/// elements are then bit-packed, a form that only messages between ranks may have.
-void write_packed(DType dtype, std::span<const std::uint64_t> dims, ByteSpan elements,
-                  double link_bytes_per_s, lossless::EncoderMemory& memory, Bytes& body,
-                  Bytes& out);
+/// The bandwidth of the link that a message takes, or 0 if it is unknown. A file has none.
+using Link = std::optional<double>;
 
-/// Whether entropy coding these elements is expected to save time on the link; true without one.
-bool entropy_coding_pays(DType dtype, ByteSpan elements, double link_bytes_per_s);
+/// Appends an array, which is coded as a tensor of these dims. `body` is working memory. In a
+/// message, u8 elements are bit-packed unless entropy coding is shorter, and entropy coding is
+/// skipped where it costs more time than it saves on the link.
+void write_packed(DType dtype, std::span<const std::uint64_t> dims, ByteSpan elements,
+                  Link link_bytes_per_s, lossless::EncoderMemory& memory, Bytes& body, Bytes& out);
+
+/// Whether entropy coding these elements is expected to save time; true without a bandwidth.
+bool entropy_coding_pays(DType dtype, ByteSpan elements, Link link_bytes_per_s);
+
+/// The size of an array in a message, without entropy coding.
+std::size_t uncoded_bytes(DType dtype, ByteSpan elements) noexcept;
 
 /// An array that allows random access.
 struct PackedView {

@@ -14,6 +14,7 @@
 
 #include "feedback/spike_guard.h"
 #include "gradwire/lossy.h"
+#include "lossy/codec/packed.h"
 #include "lossy/coder/memory.h"
 #include "lossy/coder/pipeline.h"
 #include "lossy/select/joint_top_k.h"
@@ -27,7 +28,7 @@ struct CoderStep {
   std::uint64_t step = 0;           ///< from 0, the same on all ranks
   std::optional<double> keep = {};  ///< in place of the pipeline's
   feedback::StepOptions feedback = {};
-  double link_bytes_per_s = 0;  ///< see write_packed
+  Link link_bytes_per_s = {};  ///< see write_packed
 };
 // NOLINTEND(readability-redundant-member-init)
 

@@ -55,15 +55,16 @@ bool quantize(const TensorCoder& coder, const ValueRange& given, std::span<const
 /// is slower than the link without entropy coding only packs its symbols, and one that is faster
 /// with it always codes them. In between, write_packed decides for each array. Returns the
 /// bandwidth that makes it do so.
-double link_for_symbols(const ValueCoding& values, double link_bytes_per_s) {
+Link link_for_symbols(const ValueCoding& values, Link link_bytes_per_s) {
   // These are for sending and receiving one element, on the core that LossyStep describes.
   constexpr double kQuantizingSeconds = 4.5e-9;
   constexpr double kEntropyCodingSeconds = 3e-9;
-  if (link_bytes_per_s <= 0 || !std::holds_alternative<QuantiseOptions>(values))
+  if (!link_bytes_per_s || *link_bytes_per_s <= 0 ||
+      !std::holds_alternative<QuantiseOptions>(values))
     return link_bytes_per_s;
-  const double sending = nominal_bits(values) / 8.0 / link_bytes_per_s;
+  const double sending = nominal_bits(values) / 8.0 / *link_bytes_per_s;
   if (sending <= kQuantizingSeconds) return std::numeric_limits<double>::infinity();
-  return sending >= kQuantizingSeconds + kEntropyCodingSeconds ? 0 : link_bytes_per_s;
+  return sending >= kQuantizingSeconds + kEntropyCodingSeconds ? 0 : *link_bytes_per_s;
 }
 
 }  // namespace

@@ -76,6 +76,21 @@ TEST(LossyLink, QuantizersEntropyCodeOnlyWhereTheLinkIsSlowerThanTheCpu) {
   EXPECT_EQ(sent_at(kGigabit * 0.3), sent_at(0));
 }
 
+TEST(LossyLink, SlowerLinkNeverGetsLargerMessages) {
+  for (const char* spec :
+       {"dgc(warmup=0)", "topk", "qsgd", "qsgd(levels=1,bucket=0)", "terngrad", "sign"}) {
+    for (const std::uint64_t columns : {3, 8, 20, 70, 300, 5000}) {
+      std::uint64_t on_faster_link = UINT64_MAX;
+      for (const double link : {100 * kGigabit, kGigabit, kGigabit / 100, 0.0}) {
+        World ranks(spec, 2, {{.name = "w", .shape = {4, columns}}});
+        ranks.step(1, {.link_bytes_per_s = link});
+        EXPECT_LE(payload_sent(ranks), on_faster_link) << spec << ' ' << columns << ' ' << link;
+        on_faster_link = payload_sent(ranks);
+      }
+    }
+  }
+}
+
 TEST(LossyLink, BitPackedSymbolsAreValidated) {
   const auto decode = [](const Bytes& bytes, bool is_message = true, DType dtype = DType::u8) {
     const std::uint64_t n = 3;
