@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import gradwire
+import ml_dtypes  # noqa: F401 (with it, NumPy and so load_file know bfloat16)
 from safetensors.numpy import load_file
 
 

@@ -13,6 +13,9 @@ loop: ``Compressor``, ``Decompressor``; weights that others follow: ``WeightPubl
 ``WeightSubscriber``, ``to_sparse_patch``. All errors are ``GradwireError``.
 """
 
+import importlib as _importlib
+from typing import TYPE_CHECKING
+
 from gradwire._coding.codec import (
     TensorInfo,
     apply,
@@ -29,21 +32,6 @@ from gradwire._coding.gennorm import GennormFit, fit_gennorm
 from gradwire._coding.lossy import LossyReport, compress_lossy, lossy_methods
 from gradwire._core import version as _version
 from gradwire._moved import keep_old_names as _keep_old_names
-from gradwire._storage.archives import (
-    apply_batch,
-    compress_batch,
-    decompress_batch,
-    info_batch,
-    load,
-    open,
-    save,
-)
-from gradwire._storage.lazy import Archive, LazyTensor
-from gradwire._weights.group_store import ProcessGroupStore
-from gradwire._weights.patch import SparsePatch, to_sparse_patch
-from gradwire._weights.publisher import PublishReport, WeightPublisher
-from gradwire._weights.store import Store
-from gradwire._weights.subscriber import UpdateReport, WeightSubscriber
 from gradwire.errors import (
     ArgumentError,
     CorruptError,
@@ -54,6 +42,47 @@ from gradwire.errors import (
     TruncatedError,
     UnsupportedError,
 )
+
+if TYPE_CHECKING:
+    from gradwire._storage.archives import (
+        apply_batch,
+        compress_batch,
+        decompress_batch,
+        info_batch,
+        load,
+        open,
+        save,
+    )
+    from gradwire._storage.lazy import Archive, LazyTensor
+    from gradwire._weights.group_store import ProcessGroupStore
+    from gradwire._weights.patch import SparsePatch, to_sparse_patch
+    from gradwire._weights.publisher import PublishReport, WeightPublisher
+    from gradwire._weights.store import Store
+    from gradwire._weights.subscriber import UpdateReport, WeightSubscriber
+else:
+    # Files and stores need much of the standard library, so they are imported at their first use.
+    _DEFERRED = {
+        "_storage.archives": (
+            "apply_batch compress_batch decompress_batch info_batch load open save"
+        ),
+        "_storage.lazy": "Archive LazyTensor",
+        "_weights.group_store": "ProcessGroupStore",
+        "_weights.patch": "SparsePatch to_sparse_patch",
+        "_weights.publisher": "PublishReport WeightPublisher",
+        "_weights.store": "Store",
+        "_weights.subscriber": "UpdateReport WeightSubscriber",
+    }
+
+    def __getattr__(name: str) -> object:
+        for module, names in _DEFERRED.items():
+            if name in names.split():
+                value = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
+                return globals().setdefault(name, value)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __version__ = _version()
 _keep_old_names(

@@ -6,9 +6,9 @@ are what the C++ library takes, and the dtypes that they stand for.
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
-import ml_dtypes
 import numpy as np
 
 from gradwire import _core
@@ -16,45 +16,45 @@ from gradwire.errors import ArgumentError
 
 __all__ = ["numpy_dtype", "parse_dtype", "torch_name"]
 
-
-def _extension(name: str) -> np.dtype[Any]:
-    """A one-byte type of ml_dtypes or, where it has none, a record with one field of this name."""
-    dtype: np.dtype[Any] = np.dtype(getattr(ml_dtypes, name, [(name, np.uint8)]))
-    return dtype
-
-
-_NUMPY: dict[str, np.dtype[Any]] = {
-    "f32": np.dtype(np.float32),
-    "bf16": np.dtype(ml_dtypes.bfloat16),
-    "f16": np.dtype(np.float16),
-    "f64": np.dtype(np.float64),
-    "f8_e4m3": np.dtype(ml_dtypes.float8_e4m3fn),
-    "f8_e5m2": np.dtype(ml_dtypes.float8_e5m2),
-    "i8": np.dtype(np.int8),
-    "u8": np.dtype(np.uint8),
-    "i16": np.dtype(np.int16),
-    "u16": np.dtype(np.uint16),
-    "i32": np.dtype(np.int32),
-    "u32": np.dtype(np.uint32),
-    "i64": np.dtype(np.int64),
-    "u64": np.dtype(np.uint64),
-    "bool": np.dtype(np.bool_),
-    "f8_e8m0": _extension("float8_e8m0fnu"),
-    "f8_e4m3fnuz": _extension("float8_e4m3fnuz"),
-    "f8_e5m2fnuz": _extension("float8_e5m2fnuz"),
-    "c64": np.dtype(np.complex64),
-    "f4x2": _extension("float4_e2m1fn_x2"),
+# These are torch's names, which are also those of NumPy and ml_dtypes.
+_TORCH = {
+    "f32": "float32",
+    "bf16": "bfloat16",
+    "f16": "float16",
+    "f64": "float64",
+    "f8_e4m3": "float8_e4m3fn",
+    "f8_e5m2": "float8_e5m2",
+    "i8": "int8",
+    "u8": "uint8",
+    "i16": "int16",
+    "u16": "uint16",
+    "i32": "int32",
+    "u32": "uint32",
+    "i64": "int64",
+    "u64": "uint64",
+    "bool": "bool",
+    "f8_e8m0": "float8_e8m0fnu",
+    "f8_e4m3fnuz": "float8_e4m3fnuz",
+    "f8_e5m2fnuz": "float8_e5m2fnuz",
+    "c64": "complex64",
+    "f4x2": "float4_e2m1fn_x2",
 }
-_NAMES = {dtype: name for name, dtype in _NUMPY.items()}
-
-# torch's names are NumPy's.
-_TORCH = {name: dtype.names[0] if dtype.names else str(dtype) for name, dtype in _NUMPY.items()}
 _TORCH_NAMES = {f"torch.{torch}": name for name, torch in _TORCH.items()}
+_EXTENSIONS = [name for name in _TORCH if name.startswith(("bf16", "f8_", "f4"))]
 
 
+@functools.cache
 def numpy_dtype(name: str) -> np.dtype[Any]:
     """Return the NumPy dtype that a gradwire name stands for."""
-    return _NUMPY[name]
+    if name not in _EXTENSIONS:
+        return np.dtype(_TORCH[name])
+    import ml_dtypes  # It takes several times as long to import as NumPy does.
+
+    # A one-byte type that ml_dtypes lacks is a record with one field of its name.
+    return np.dtype(getattr(ml_dtypes, _TORCH[name], [(_TORCH[name], np.uint8)]))
+
+
+_NAMES = {numpy_dtype(name): name for name in _TORCH if name not in _EXTENSIONS}
 
 
 def torch_name(name: str) -> str:
@@ -81,10 +81,12 @@ def parse_dtype(dtype: Any) -> str:
     try:
         parsed = np.dtype(dtype)
     except TypeError:
-        raise ArgumentError(f"dtype {dtype!r} is not supported; use {', '.join(_NUMPY)}") from None
+        raise ArgumentError(f"dtype {dtype!r} is not supported; use {', '.join(_TORCH)}") from None
+    if parsed not in _NAMES:
+        _NAMES.update({numpy_dtype(name): name for name in _EXTENSIONS})
     name = _NAMES.get(parsed)
     if name is None:
-        raise ArgumentError(f"dtype {parsed} {_why_not(parsed)}; supported are {', '.join(_NUMPY)}")
+        raise ArgumentError(f"dtype {parsed} {_why_not(parsed)}; supported are {', '.join(_TORCH)}")
     return name
 
 

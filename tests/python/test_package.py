@@ -351,6 +351,29 @@ def test_errors_are_of_one_family() -> None:
             assert issubclass(getattr(gradwire, name), gradwire.GradwireError)
 
 
+def test_slow_imports_wait_for_their_first_use() -> None:
+    code = """if True:
+        import sys, gradwire, numpy as np
+        gradwire.decompress(gradwire.compress(np.ones(100, np.float32)))
+        assert not {"gradwire._storage", "gradwire._weights"} & set(sys.modules)
+        assert set(gradwire.__all__) <= set(dir(gradwire)) and not hasattr(gradwire, "safe")
+        from gradwire import *
+        assert "ml_dtypes" not in sys.modules
+        x = decompress(compress(np.full(100, 0x3FC0, np.uint16), dtype="bfloat16"))
+        assert x.dtype == np.dtype("bfloat16") and x[0] == 1.5
+    """
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_the_first_array_may_have_a_dtype_of_ml_dtypes() -> None:
+    code = """if True:
+        import gradwire, ml_dtypes, numpy as np
+        x = np.ones(100, ml_dtypes.float8_e5m2)
+        assert gradwire.info(gradwire.compress(x)).dtype == x.dtype
+    """
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_import_of_gradwire_does_not_import_torch() -> None:
     code = "import sys, gradwire; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

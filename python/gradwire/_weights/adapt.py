@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any
 
-import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
@@ -32,6 +31,8 @@ def cast(raw: RawTensor, dtype: str, *, needs_range: bool) -> RawTensor:
     """
     if raw.dtype == dtype:
         return raw
+    import ml_dtypes  # It is slow to import.
+
     values = raw.data.view(numpy_dtype(raw.dtype))
     result = np.empty(values.size, numpy_dtype(dtype))
     finfo: Any = ml_dtypes.finfo
