@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 import gradwire
+import ml_dtypes  # noqa: F401 (load_file needs it for bfloat16)
 import numpy as np
 from gradwire import _core
 from huggingface_hub import hf_hub_download

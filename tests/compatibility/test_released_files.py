@@ -3,6 +3,7 @@
 import shutil
 
 import gradwire
+import ml_dtypes  # noqa: F401 (load_file needs it for bfloat16)
 import numpy as np
 import pytest
 from cli_testing import model, run, snapshot
