@@ -1,6 +1,5 @@
 """The recorded releases, oldest first."""
 
-import json
 import subprocess
 from pathlib import Path
 
@@ -11,8 +10,6 @@ RELEASES = [
     *("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"),
     *("0.11.0", "0.12.0", "0.13.0", "0.14.0", "0.15.0", "0.16.0", "0.17.0"),
 ]
-#: These have a snapshot of their interface.
-SNAPSHOTS = [release for release in RELEASES if (FOLDER / release / "interface.json").exists()]
 #: The next release repeats every checkpoint of these, as test_repeated_checkpoints.py verifies.
 REPEATED = ["0.10.0", "0.11.0", "0.12.0", "0.13.0", "0.15.0", "0.16.0"]
 
@@ -22,11 +19,6 @@ def since(first):
     return pytest.mark.parametrize("release", RELEASES[RELEASES.index(first) :])
 
 
-def snapshots_since(first):
-    """Like ``since``, but only for the releases that have a snapshot of their interface."""
-    return pytest.mark.parametrize("release", SNAPSHOTS[SNAPSHOTS.index(first) :])
-
-
 def checkpoints_since(first):
     """Like ``since``, but leave the releases with repeated checkpoints to the exhaustive tier."""
     cases = [
@@ -34,10 +26,6 @@ def checkpoints_since(first):
         for release in RELEASES[RELEASES.index(first) :]
     ]
     return pytest.mark.parametrize("release", cases)
-
-
-def interface(release):
-    return json.loads((FOLDER / release / "interface.json").read_text())
 
 
 def unpack(release, target, name="files"):

@@ -7,7 +7,9 @@ import subprocess
 import pytest
 from cli_testing import TOOL
 from compatibility.plugin_record import JOB, NODE, record_fields
-from compatibility.releases import interface, snapshots_since
+from compatibility.releases import FOLDER
+
+RELEASED = json.loads((FOLDER / "released_plugin.json").read_text())
 
 
 def start(*command, **variables):
@@ -24,18 +26,16 @@ def result(done):
 
 
 @pytest.mark.slow
-@snapshots_since("0.4.0")
-def test_released_variables_are_read_and_take_their_values(release):
-    for name, values in interface(release)["plugin_variables"].items():
+def test_released_variables_are_read_and_take_their_values():
+    for name, values in RELEASED["variables"].items():
         assert name in nccl("true", **{name: "nonsense"}).stderr
         for value in values:
             done = nccl("printenv", "NCCL_NET_PLUGIN", **{name: value})
             assert (done.stdout, name in done.stderr) == ("gradwire\n", False), (name, value)
 
 
-@snapshots_since("0.9.0")
-def test_the_record_keeps_its_released_fields_and_their_types(release):
-    released, found = interface(release)["plugin_record"], record_fields()
+def test_the_record_keeps_its_released_fields_and_their_types():
+    released, found = RELEASED["record"], record_fields()
     assert {name: found.get(name) for name in released} == released
 
 

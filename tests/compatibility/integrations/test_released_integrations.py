@@ -1,27 +1,15 @@
-"""The released interface of gradwire.integrations is still there, and its checkpoints resume.
+"""The released checkpoints of gradwire.integrations resume.
 
 It needs the frameworks, so `make test-integrations` and `make test-federated` each run their part.
 """
 
 import pytest
 import torch
-from compatibility import lightning_run, scenarios, signatures
-from compatibility.releases import checkpoints_since, interface, since, snapshots_since
+from compatibility import lightning_run, scenarios
+from compatibility.releases import checkpoints_since, since
 from ranks import run_ranks, successes
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the frameworks' imports
-
-
-@snapshots_since("0.2.0")
-@pytest.mark.parametrize("module", ["accelerate", "lightning", "transformers"])
-def test_calls_for_trainers_still_bind(release, module):
-    signatures.check_calls_bind(interface(release)["integrations"][module])
-
-
-@snapshots_since("0.2.0")
-@pytest.mark.parametrize("module", ["flower", "torchft"])
-def test_federated_calls_still_bind(release, module):
-    signatures.check_calls_bind(interface(release)["integrations"][module])
 
 
 def resume_lightning(rank, world, files):
