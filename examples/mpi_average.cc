@@ -71,8 +71,7 @@ bool run() {
       make_gradient(1 + static_cast<unsigned>(rank_of(MPI_COMM_WORLD)));
   std::vector<float> mean(gradient.size());
   gradwire::mpi::Options options{.compress = {.level = 2}, .mean = true};
-  options.order = gradwire::SumOrder::node;  // each node sums first, and sends as one rank would
-  options.tensors = {{{kRows, kColumns}}};   // at level 2, a matrix takes fewer bytes than a vector
+  options.tensors = {{{kRows, kColumns}}};  // at level 2, a matrix takes fewer bytes than a vector
 
   gradwire::mpi::Request request =
       gradwire::mpi::iallreduce(gradient.data(), mean.data(), static_cast<MPI_Count>(mean.size()),

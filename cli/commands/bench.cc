@@ -123,7 +123,7 @@ std::string json_text(const std::vector<FileSpeed>& files, double memcpy_bytes_p
   if (options.coder == Coder::dhuff) tables = Tables::dynamic;
   OrderedJson json = {{"version", GRADWIRE_VERSION},
                       {"method", flags.method},
-                      {"level", options.level},
+                      {"level", int{options.level}},
                       {"coder", name_of(options.coder)},
                       {"tables", name_of(tables)},
                       {"checksum", options.checksum},

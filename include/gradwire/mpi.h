@@ -28,15 +28,13 @@ enum class Route : std::uint8_t {
 
 /// The same on all ranks, except for `compress.threads`.
 struct Options {
-  /// Level 0 has no choice of `coder`, `tables`, `zeros` or `pairs`, so changing one of them
-  /// selects level 2 in its place. Braces make a new CompressOptions, which has level 2 unless they
-  /// name another: write `{.level = 0, .threads = 4}`.
+  /// An unset level is 0, or 2 if you choose `coder`, `tables`, `zeros` or `pairs`.
   /// `threads` code pieces in parallel. They include the caller's, which alone calls MPI.
-  CompressOptions compress = {.level = 0};
+  CompressOptions compress = {};
   bool mean = false;  ///< the mean over ranks instead of the sum
   /// `node` sends the least between nodes of several ranks, but its bits depend on their placement.
   /// Those of `gloo` depend on `split_elements`, and those of `rank` on the values alone.
-  SumOrder order = SumOrder::rank;
+  SumOrder order = SumOrder::node;
   Route route = Route::automatic;
   /// Shapes of the tensors in the buffer, which lie densely and have `count` elements together.
   /// Empty: one vector. From level 2 on, matrices compress better than vectors.

@@ -21,9 +21,25 @@ Tables parse_tables(std::string_view name);  ///< "hybrid", "dynamic", "static",
 enum class Zeros : std::uint8_t { automatic, none, in_band, runs, bitmap };
 
 struct CompressOptions {
+  /// A compression level, which converts from and to `int`. An unset one reads as 2, but leaves a
+  /// call free to have another default: MPI's all-reduces take 0.
+  class Level {
+   public:
+    constexpr Level() noexcept = default;
+    // NOLINTBEGIN(*-explicit-*): it is written and read as a number
+    constexpr Level(int value) noexcept : value_(value), is_set_(true) {}
+    constexpr operator int() const noexcept { return value_; }
+    // NOLINTEND(*-explicit-*)
+    constexpr bool is_set() const noexcept { return is_set_; }
+
+   private:
+    int value_ = 2;
+    bool is_set_ = false;
+  };
+
   /// 0 single-pass SIMD coding, 1 entropy-coded exponents, 2 scales and signs predicted, 3 values
   /// predicted. Level 0 ignores `tables`, `zeros`, `pairs` and the coders `huffman` and `ans`.
-  int level = 2;
+  Level level = {};
   Coder coder = Coder::automatic;
   Tables tables = Tables::hybrid;
   Zeros zeros = Zeros::automatic;  ///< for study; leave it automatic

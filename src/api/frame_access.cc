@@ -77,7 +77,7 @@ void check_tensor(const TensorView& tensor) {
 
 void check_options(const CompressOptions& options) {
   if (options.level < 0 || options.level > 3) {
-    fail(ErrorKind::invalid_argument, "level: {} given, 0 to 3 allowed", options.level);
+    fail(ErrorKind::invalid_argument, "level: {} given, 0 to 3 allowed", int{options.level});
   }
   if ((options.coder == Coder::dhuff || options.coder == Coder::hhuff) &&
       (options.zeros == Zeros::none || options.zeros == Zeros::in_band)) {

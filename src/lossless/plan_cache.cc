@@ -73,7 +73,7 @@ bool refit_grid(const TensorView& tensor, Zeros zeros, Survey& survey, Plan& pla
 
 bool PlanCache::matches(const TensorView& tensor, const CompressOptions& options) const {
   const auto key = [](const CompressOptions& o) {
-    return std::tuple(o.level, o.coder, o.tables, o.zeros, o.pairs);
+    return std::tuple(int{o.level}, o.coder, o.tables, o.zeros, o.pairs);
   };
   return plan_ && plan_->header.dtype == tensor.dtype &&
          std::ranges::equal(plan_->header.dims, tensor.shape) && key(options_) == key(options);

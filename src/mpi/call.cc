@@ -62,23 +62,16 @@ void check_tensors(const Call& call) {
          call.count);
 }
 
-/// A program that assigns only an option that level 0 ignores must get the level that has it. That
-/// cannot be told from one that also names level 0, whose results are the same at level 2.
+/// An unset level is 0, unless the options ask for a coding that level 0 lacks.
 CompressOptions effective(CompressOptions options) {
   const CompressOptions defaults;
   const bool chooses_coding = options.coder != defaults.coder ||
                               options.tables != defaults.tables ||
                               options.zeros != defaults.zeros || options.pairs != defaults.pairs;
-  if (options.level == 0 && chooses_coding) options.level = defaults.level;
+  if (!options.level.is_set() && !chooses_coding) options.level = 0;
   // Any number is accepted, such as the 0 that std::thread::hardware_concurrency may return.
   options.threads = std::clamp(options.threads, 1, kMostThreads);
   return options;
-}
-
-/// Levels 0 and 2 agree, because a rank that passes no options has the one, and a rank that passes
-/// a default CompressOptions has the other. Messages say how they are coded.
-std::string level_to_agree_on(int level) {
-  return level == 0 || level == 2 ? "0 or 2" : std::to_string(level);
 }
 
 void fill(Call& call, const Arguments& arguments) {
@@ -205,7 +198,7 @@ std::string Call::describe_data() const {
       "tensors {}, hash {:016x}\nlevel {}\ncoder {}, tables {}, zeros {}, pairs {}, checksum {}\n",
       count, dtype_name(dtype), options.mean, static_cast<int>(options.order),
       static_cast<int>(options.route), options.piece_elements, options.split_elements,
-      options.tensors.size(), hash_of(options.tensors), level_to_agree_on(compress.level),
+      options.tensors.size(), hash_of(options.tensors), int{compress.level},
       static_cast<int>(compress.coder), static_cast<int>(compress.tables),
       static_cast<int>(compress.zeros), compress.pairs, compress.checksum);
 }

@@ -52,9 +52,8 @@ Multiplexer& Plans::multiplexer(const Group& group) {
 }
 
 Plan& Plans::find(const Call& call, const Group& group) {
-  const CompressOptions compress = call.exchange_options().compress;
   std::string key =
-      formatted("{}level {}, threads {}\n", call.describe_data(), compress.level, compress.threads);
+      formatted("{}threads {}\n", call.describe_data(), call.exchange_options().compress.threads);
   const auto found = std::ranges::find(plans_, key, &Plan::key);
   if (found != plans_.end()) {
     plans_.splice(plans_.begin(), plans_, found);

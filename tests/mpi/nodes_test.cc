@@ -22,6 +22,25 @@ TEST(MpiNodes, ChangeNoBitsAndSendLessThanARing) {
   }
 }
 
+TEST(MpiNodes, AddTheirOwnRanksFirstByDefault) {
+  const LabeledComm comm(std::to_string(world_rank() % 2));
+  const auto run = [&](const mpi::Options& options) {
+    const Problem problem(DType::f32, 30000, options, 1);
+    Bytes buffer = problem.input;
+    std::uint64_t bytes = problem.run(buffer.data(), comm.get()).between_nodes;
+    MPI_Allreduce(MPI_IN_PLACE, &bytes, 1, MPI_UINT64_T, MPI_SUM, MPI_COMM_WORLD);
+    return std::pair(bytes, buffer);
+  };
+  const auto by_default = run({});
+  EXPECT_TRUE(by_default == run({.order = SumOrder::node}));
+  const auto by_rank = run({.order = SumOrder::rank});
+  if (world_size() > 3) {
+    EXPECT_LT(by_default.first, by_rank.first);
+  } else if (world_size() < 3) {
+    EXPECT_TRUE(by_default == by_rank);
+  }
+}
+
 TEST(MpiNodes, AreOneOnOneMachine) {
   const Problem problem(DType::f32, 1000, mpi::Options(), 1);
   Bytes buffer = problem.input;

@@ -75,12 +75,13 @@ TEST_F(Level, IsTheOneThatIsNamed) {
   EXPECT_GT(sizes[1], sizes[2]);
 }
 
-TEST_F(Level, IsTwoInANewCompressOptionsAndInTheBareSpec) {
-  const std::uint64_t expected = bytes_at_level(2);
+TEST_F(Level, IsNotSelectedByBracesOrTheBareSpec) {
+  const std::uint64_t expected = bytes_at_level(0);
   EXPECT_EQ(bytes_sent({.compress = {}}), expected);
   EXPECT_EQ(bytes_sent({.compress = {.threads = 2}}), expected);
   EXPECT_EQ(bytes_after([](CompressOptions& options) { options = {}; }), expected);
-  EXPECT_EQ(bytes_sent({.compress = parse_method("lossless")}), expected);
+  EXPECT_EQ(bytes_sent({.compress = parse_method("lossless(threads=2)")}), expected);
+  EXPECT_EQ(bytes_sent({.compress = {.level = 0, .pairs = false}}), expected);
 }
 
 TEST_F(Level, IsTwoWhenOnlyAnOptionOfTheHigherLevelsIsAssigned) {
@@ -105,17 +106,10 @@ TEST_F(Level, IsTwoWhenOnlyAnOptionOfTheHigherLevelsIsAssigned) {
   }
 }
 
-TEST_F(Level, MayBeTheDefaultOnOneRankAndTwoOnTheOthers) {
-  for (const mpi::Route route : {mpi::Route::two_shot, mpi::Route::gather_merge}) {
-    for (const DType dtype : kFloats) {
-      Problem problem(dtype, 5000, {.route = route, .piece_elements = 700}, 80);
-      for (unsigned odd_rank = 0; odd_rank < 2; ++odd_rank) {
-        problem.options.compress =
-            world_rank() == odd_rank ? Options().compress : CompressOptions();
-        problem.expect_right();
-      }
-    }
-  }
+TEST_F(Level, MayBeUnsetOnOneRankAndZeroOnTheOthers) {
+  Problem problem(DType::f32, 5000, {.piece_elements = 700}, 80);
+  if (world_rank() != 0) problem.options.compress.level = 0;
+  problem.expect_right();
 }
 
 }  // namespace

@@ -15,7 +15,7 @@ constexpr std::uint64_t kMaxElements = std::uint64_t{1} << 56;
 
 void check_level(const CompressOptions& options) {
   if (options.level < 0 || options.level > 3)
-    fail(ErrorKind::invalid_argument, "level: {} given, 0 to 3 allowed", options.level);
+    fail(ErrorKind::invalid_argument, "level: {} given, 0 to 3 allowed", int{options.level});
 }
 
 void check_roles(unsigned world, const ExchangeOptions& options) {

@@ -58,7 +58,7 @@ void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer, double fact
 }
 
 Call Reducer::lossless_call(const Bucket& bucket, DType dtype, void* data) const {
-  Options options{.compress = spec_->compress, .mean = true, .order = SumOrder::node};
+  Options options{.compress = spec_->compress, .mean = true};
   for (const std::size_t p : bucket.parameters)
     options.tensors.push_back({.shape = layout_->parameters()[p].shape});
   const Arguments arguments{
