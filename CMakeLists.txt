@@ -61,7 +61,7 @@ target_link_libraries(gradwire_internal INTERFACE gradwire_deps::fmt gradwire_de
 file(GLOB_RECURSE gradwire_sources CONFIGURE_DEPENDS src/*.cc)
 list(FILTER gradwire_sources EXCLUDE REGEX "/src/(files|mpi|transport|tcp|nccl)/") # libraries of their own
 file(GLOB gradwire_headers CONFIGURE_DEPENDS include/gradwire/*.h)
-list(FILTER gradwire_headers EXCLUDE REGEX "/(mpi|averager|libtorch|tcp)\\.h$")
+list(FILTER gradwire_headers EXCLUDE REGEX "/(mpi|averager|libtorch)\\.h$")
 
 # Each target that compiles a part of the library gets these settings.
 function(gradwire_library_part target)
@@ -90,8 +90,8 @@ endfunction()
 set(gradwire_codec_folders "/src/(base|stages|frame|lossless|delta)/")
 set(gradwire_codec_sources ${gradwire_sources})
 list(FILTER gradwire_codec_sources INCLUDE REGEX "${gradwire_codec_folders}")
-# The plugin gets neither pipeline `repeats`, nor the plan cache that calls it, nor zstd's loader.
-list(FILTER gradwire_codec_sources EXCLUDE REGEX "/src/(base/zstd/|lossless/(repeats/|plan_cache))")
+# The plugin gets neither pipeline `repeats`, which needs zstd, nor the plan cache that calls it.
+list(FILTER gradwire_codec_sources EXCLUDE REGEX "/src/lossless/(repeats/|plan_cache)")
 list(REMOVE_ITEM gradwire_sources ${gradwire_codec_sources})
 add_library(gradwire_codec OBJECT ${gradwire_codec_sources})
 gradwire_library_part(gradwire_codec)
@@ -101,6 +101,10 @@ add_library(gradwire_library ${gradwire_sources})
 add_library(gradwire::gradwire ALIAS gradwire_library)
 gradwire_library_part(gradwire_library)
 target_sources(gradwire_library PRIVATE $<TARGET_OBJECTS:gradwire_codec>)
+target_link_libraries(gradwire_library PRIVATE $<BUILD_INTERFACE:gradwire_deps::zstd>)
+if(TARGET gradwire_deps_zstd) # A zstd that is built from source becomes a part of the library.
+  target_sources(gradwire_library PRIVATE $<TARGET_OBJECTS:gradwire_deps_zstd>)
+endif()
 set_target_properties(
   gradwire_library
   PROPERTIES OUTPUT_NAME gradwire
@@ -120,8 +124,8 @@ add_custom_target(gradwire_product DEPENDS gradwire_library)
 # --- command line tool ---------------------------------------------------------
 
 if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
-  # The command and the Python extension share this library, which is not installed. It links zstd
-  # and zlib, which the core library must not link.
+  # The command and the Python extension share this library, which is not installed. It links zlib,
+  # which the core library does not need.
   file(GLOB_RECURSE gradwire_files_sources CONFIGURE_DEPENDS src/files/*.cc)
   add_library(gradwire_files STATIC ${gradwire_files_sources})
   set_target_properties(gradwire_files PROPERTIES POSITION_INDEPENDENT_CODE ON)

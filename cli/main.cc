@@ -11,7 +11,6 @@
 #include "commands/commands.h"
 #include "commands/nccl.h"
 #include "commands/shorthand.h"
-#include "files/formats/linked_zstd.h"
 #include "io/errors.h"
 #include "io/path_argument.h"
 #include "io/progress.h"
@@ -472,7 +471,6 @@ int run(int argc, char** argv) {
 
 int main(int argc, char** argv) {
   namespace cli = gradwire::cli;
-  gradwire::files::use_linked_zstd();
   int code = cli::kExitOk;
   const int failed = cli::guarded("", [&] { code = cli::run(argc, argv); });
   return failed != cli::kExitOk ? failed : code;

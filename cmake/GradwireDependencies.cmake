@@ -1,6 +1,5 @@
-# Third-party libraries; GradwireFindOrFetch.cmake explains the arguments. The library's own are
-# header-only, so an installed gradwire needs none of them at link time or run time. It loads zstd
-# where the system has it (src/base/zstd/library.h).
+# Third-party libraries; GradwireFindOrFetch.cmake explains the arguments. The library links zstd.
+# Its other dependencies are header-only, so programs need none of them.
 
 include(GradwireFindOrFetch)
 
@@ -22,6 +21,13 @@ gradwire_dependency(
   URL https://github.com/nlohmann/json/archive/refs/tags/v3.11.2.tar.gz
   SHA256 d69f9deb6a75e2580465c6c4c5111b89c4dc2fa94e3a85fcd2ffcd9a143d9273
   INCLUDE include)
+gradwire_dependency(
+  zstd HEADER zstd.h LIBRARY zstd DEBIAN libzstd-dev RPM libzstd-devel
+  CONDA include/zstd*.h lib/libzstd.*
+  URL https://github.com/facebook/zstd/releases/download/v1.5.7/zstd-1.5.7.tar.gz
+  SHA256 eb33e51f49a15e023950cd7825ca74a4a2b43db8354825ac24fc1b7ee09e6fa3
+  INCLUDE lib SOURCES lib/common/*.c lib/compress/*.c lib/decompress/*.c
+  DEFINES ZSTD_DISABLE_ASM DYNAMIC_BMI2=0)
 
 if(GRADWIRE_NCCL OR GRADWIRE_PYTHON)
   # Only the headers, since the transport loads the system's library when a job asks for TLS. They
@@ -39,13 +45,6 @@ if(GRADWIRE_CLI)
     INCLUDE include)
 endif()
 if(GRADWIRE_CLI OR GRADWIRE_PYTHON)
-  gradwire_dependency(
-    zstd HEADER zstd.h LIBRARY zstd DEBIAN libzstd-dev RPM libzstd-devel
-    CONDA include/zstd*.h lib/libzstd.*
-    URL https://github.com/facebook/zstd/releases/download/v1.5.7/zstd-1.5.7.tar.gz
-    SHA256 eb33e51f49a15e023950cd7825ca74a4a2b43db8354825ac24fc1b7ee09e6fa3
-    INCLUDE lib SOURCES lib/common/*.c lib/compress/*.c lib/decompress/*.c
-    DEFINES ZSTD_DISABLE_ASM DYNAMIC_BMI2=0)
   gradwire_dependency(
     zlib HEADER zlib.h LIBRARY z DEBIAN zlib1g-dev RPM zlib-devel
     CONDA include/zlib*.h include/zconf.h lib/libz.*

@@ -74,6 +74,31 @@ foreach(library IN LISTS gradwire_cxx_runtime)
     gradwire_library INTERFACE $<INSTALL_INTERFACE:$<$<NOT:$<LINK_LANGUAGE:CXX>>:${library}>>)
 endforeach()
 
+# Programs link the zstd that the library has found. A folder that the linker does not search stays
+# off its path, since that of a conda environment would also hide the compiler's libstdc++.
+set(gradwire_zstd_flags "")
+if(NOT TARGET gradwire_deps_zstd)
+  file(REAL_PATH ${GRADWIRE_ZSTD_LIBRARY} gradwire_zstd_file)
+  cmake_path(GET gradwire_zstd_file PARENT_PATH gradwire_zstd_folder)
+  if(gradwire_zstd_folder IN_LIST CMAKE_CXX_IMPLICIT_LINK_DIRECTORIES)
+    set(gradwire_zstd_flags -lzstd)
+  else()
+    gradwire_newer_libstdcxx(${gradwire_zstd_folder}/.. gradwire_libstdcxx)
+    cmake_path(GET gradwire_libstdcxx PARENT_PATH gradwire_zstd_path)
+    list(APPEND gradwire_zstd_path ${gradwire_zstd_folder})
+    cmake_path(GET GRADWIRE_ZSTD_LIBRARY FILENAME gradwire_zstd_name)
+    list(TRANSFORM gradwire_zstd_path PREPEND -Wl,-rpath, OUTPUT_VARIABLE gradwire_zstd_flags)
+    list(APPEND gradwire_zstd_flags ${gradwire_zstd_folder}/${gradwire_zstd_name})
+    set_property(TARGET gradwire_library APPEND PROPERTY INSTALL_RPATH ${gradwire_zstd_path})
+  endif()
+endif()
+if(BUILD_SHARED_LIBS)
+  set(gradwire_zstd_flags "")
+endif()
+foreach(flag IN LISTS gradwire_zstd_flags)
+  target_link_libraries(gradwire_library INTERFACE $<INSTALL_INTERFACE:${flag}>)
+endforeach()
+
 set(gradwire_package_dir ${CMAKE_INSTALL_LIBDIR}/cmake/gradwire)
 install(
   TARGETS gradwire_library
@@ -125,7 +150,7 @@ cmake_path(APPEND gradwire_pc_libdir "\${prefix}" ${CMAKE_INSTALL_LIBDIR})
 cmake_path(APPEND gradwire_pc_includedir "\${prefix}" ${CMAKE_INSTALL_INCLUDEDIR})
 # Only one kind of library is installed, so a static one lists its dependencies in Libs. With
 # Libs.private, linking would fail without `pkg-config --static`.
-set(gradwire_pc_libraries ${gradwire_cxx_runtime} ${CMAKE_DL_LIBS} -pthread)
+set(gradwire_pc_libraries ${gradwire_zstd_flags} ${gradwire_cxx_runtime} ${CMAKE_DL_LIBS} -pthread)
 list(TRANSFORM gradwire_pc_libraries PREPEND -l REGEX "^[^-/]")
 list(JOIN gradwire_pc_libraries " " gradwire_pc_libraries)
 configure_file(cmake/gradwire.pc.in gradwire.pc @ONLY)

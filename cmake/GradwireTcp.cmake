@@ -5,7 +5,7 @@ add_library(gradwire_transport OBJECT ${gradwire_transport_sources})
 gradwire_library_part(gradwire_transport)
 target_link_libraries(gradwire_transport PRIVATE gradwire_deps::openssl)
 
-# Only this part, which implements gradwire/tcp.h, needs the library's exchanges.
+# Only this part, which implements transport/tcp.h, needs the library's exchanges.
 file(GLOB gradwire_tcp_sources CONFIGURE_DEPENDS src/tcp/*.cc)
 add_library(gradwire_tcp STATIC ${gradwire_tcp_sources})
 gradwire_library_part(gradwire_tcp)

@@ -51,7 +51,8 @@ else()
                                 $<$<COMPILE_LANG_AND_ID:CXX,GNU>:-Wno-stringop-overread>)
 endif()
 
-add_executable(gradwire_tests tests/cpp/support/allocations.cc)
+add_executable(gradwire_tests tests/cpp/support/allocations.cc tests/cpp/support/zstd_calls.cc)
+target_link_options(gradwire_tests PRIVATE LINKER:--wrap=ZSTD_compress2)
 set_target_properties(gradwire_tests PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR}/tests)
 target_include_directories(gradwire_tests PRIVATE tests/cpp)
 gradwire_warnings(gradwire_tests)
@@ -66,7 +67,7 @@ endif()
 target_link_libraries(
   gradwire_tests
   PRIVATE $<LINK_LIBRARY:WHOLE_ARCHIVE,gradwire_test_cases> gradwire::gradwire GTest::gmock
-          GTest::gtest_main gradwire_tensor_maker $<TARGET_NAME_IF_EXISTS:gradwire_network>)
+          gradwire_deps::zstd GTest::gtest_main gradwire_tensor_maker $<TARGET_NAME_IF_EXISTS:gradwire_network>)
 
 # These cases take longest. They get the label `slow`, which `make test` leaves out.
 set(gradwire_slow_cases

@@ -18,5 +18,5 @@ export CPLUS_INCLUDE_PATH=$PWD/$out/model:$runtime:$runtime/vltstd
 printf '#include "%s"\n' "$PWD/$out"/model/*.cpp "$runtime"/verilated{,_threads}.cpp \
   "$PWD/hardware/tests/cores_test.cc" >"$out/unit.cc"
 "${CXX:-c++}" -std=c++20 -Iinclude -Isrc -DGRADWIRE_TESTS_DIR='"tests"' "$out/unit.cc" \
-  build/release/libgradwire.a -lgtest_main -lgtest -pthread -o "$out/cores_test"
+  build/release/libgradwire.a -lzstd -lgtest_main -lgtest -pthread -o "$out/cores_test"
 "$out/cores_test" --gtest_brief=1

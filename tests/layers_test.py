@@ -27,9 +27,8 @@ ALLOWED: dict[str, set[str]] = {layer: set(ORDER[:i]) for i, layer in enumerate(
 ALLOWED["frame"] = {"base"}
 ALLOWED["feedback"] = {"base"}
 ALLOWED["store"] = {"base"}
-ALLOWED["base/zstd"] = {"base"}
 # The command and the bindings share it. It is not installed.
-ALLOWED["files"] = {"store", "base/zstd"}
+ALLOWED["files"] = {"store"}
 # Know values, indices and symbols, no bytes.
 for part in ("select", "quantise", "transform"):
     ALLOWED[f"lossy/{part}"] = {"base"}
@@ -39,7 +38,7 @@ ALLOWED["exchange/exact"] = ALLOWED["lossy"] | {"exchange/protocol"}
 ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol", "exchange/exact"}
 ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
 ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
-ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements gradwire/tcp.h.
+ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements transport/tcp.h.
 ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
 ALLOWED["mpi"] = {*ORDER, "store"}  # a library of its own: implements gradwire/mpi.h
 
@@ -71,7 +70,7 @@ LIBRARIES = {
     "CLI/": {"cli"},
     "nanobind/": {"python/bindings"},
     "fmt/": {*ORDER, "api", "mpi", "files", "cli", "python/bindings"},
-    "zstd.h": {"files"},
+    "zstd.h": {"lossless", "files"},
     "zlib.h": {"files", "cli", "examples"},
     "zip.h": {"cli"},
 }
@@ -82,8 +81,8 @@ FOR_BINDINGS = {
     f"methods/{name}.h"
     for name in (
         "copies",
-        "experimental/lgc/access",
         "forks",
+        "lgc/access",
         "non_finite",
         "resuming",
         "saved_size",
@@ -93,7 +92,11 @@ FOR_BINDINGS = {
         "warnings",
     )
 } | {"api/plugin_sizes.h", "api/uncleared_decompressor.h", "base/huge_pages.h"}
-FOR_BINDINGS |= {"transport/nccl_encryption.h", "base/name_patterns.h"}
+FOR_BINDINGS |= {"transport/nccl_encryption.h"}
+FOR_BINDINGS |= {"base/name_patterns.h", "base/memory_limits.h", "transport/tcp.h"}
+FOR_BINDINGS |= {"methods/experimental/mpd/block_mask.h", "methods/policy/planner.h"}
+#: Likewise for the command and the bindings.
+FOR_TOOLS = {"api/tables.h", "base/environment.h", "base/threads/cores.h"}
 FOR_BINDINGS |= {f"training/{path.name}" for path in (ROOT / "src/training").glob("*.h")}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)
@@ -167,7 +170,7 @@ def client_breach(root: Path, path: Path, folder: str, quoted: bool, name: str) 
     """The same for what may see include/gradwire only: clients, and the public headers."""
     if name.startswith("gradwire/"):
         return None
-    if folder in ("cli", "python/bindings") and name.startswith("files/"):
+    if folder in ("cli", "python/bindings") and (name.startswith("files/") or name in FOR_TOOLS):
         return None
     if folder == "python/bindings" and name in FOR_BINDINGS:
         return None

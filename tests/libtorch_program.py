@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
-LIBRARIES = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a"]
+LIBRARIES = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a", "-lzstd"]
 TESTS = ("data_parallel_test", "programs_test")
 OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",

@@ -14,6 +14,7 @@
 #include <benchmark/benchmark.h>
 
 #include "gradwire/methods.h"
+#include "methods/lgc/access.h"
 
 namespace {
 
@@ -79,7 +80,7 @@ void run(benchmark::State& state, const std::string& spec) {
   LossyState kept(spec, 0, 1);
   LossyBucket bucket(kept, 0, DType::f32, {{"weight", {kRows, kColumns}}});
   std::vector<float> data(kValues);
-  if (kept.wants_network()) kept.set_network(network());
+  if (lgc::wants_network(kept)) kept.set_network(network());
   double encode = 1e9, decode = 1e9, bits = 0;
   for (auto _ : state) {
     state.PauseTiming();

@@ -89,7 +89,7 @@ class Program:
         if shutil.which("ccache"):
             compiling.insert(0, "ccache")
         # Conda's compiler wrapper leaves it to the caller to say where the loader finds MPI.
-        linking = [*compiler, str(unit), *map(str, libraries), *link_flags]
+        linking = [*compiler, str(unit), *map(str, libraries), "-lzstd", *link_flags]
         linking.append(f"-Wl,-rpath,{Path(cache['MPI_mpi_LIBRARY']).parent}")
         variables = os.environ | {"MPICH_CXX": cache["CMAKE_CXX_COMPILER"]}
         subprocess.run([*compiling, "-o", unit], env=variables, check=True)

@@ -10,9 +10,9 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "base/environment.h"
 #include "commands/nccl_variables.h"
 #include "commands/rehearsal.h"
-#include "gradwire/environment.h"
 #include "io/errors.h"
 #include "io/text.h"
 

@@ -9,7 +9,7 @@
 
 #include <fmt/format.h>
 
-#include "gradwire/cores.h"
+#include "base/threads/cores.h"
 #include "gradwire/methods.h"
 #include "io/errors.h"
 

@@ -4,13 +4,13 @@
 
 #include <fmt/format.h>
 
+#include "api/tables.h"
 #include "commands/commands.h"
 #include "commands/options.h"
 #include "files/io/output_file.h"
 #include "formats/signatures.h"
 #include "formats/unread.h"
 #include "gradwire/hash.h"
-#include "gradwire/tables.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/paths.h"

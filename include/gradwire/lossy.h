@@ -16,8 +16,6 @@
 
 namespace gradwire {
 
-struct PolicyStatus;  // gradwire/planner.h
-
 namespace exchange {
 struct LossyParameters;  // of the library itself
 }
@@ -60,14 +58,6 @@ std::vector<std::uint8_t> compress_lossy(const TensorView& tensor, std::string_v
                                          bool checksum = true);
 
 // --- between ranks ---------------------------------------------------------------------
-
-/// What a learned method's network is trained on: the values of all ranks at the places of a step,
-/// of one bucket.
-struct LearningSample {
-  unsigned leader = 0;  ///< the rank whose largest elements these are
-  unsigned world = 1;
-  std::vector<float> values;  ///< (world, places), divided by the root mean square of the leader's
-};
 
 /// A parameter in a bucket.
 struct LossyTensor {
@@ -211,7 +201,6 @@ class LossyState {
   ///
   /// Check it after every step. `with_adam`: the optimizer is, or may be, Adam or a variant of it.
   std::string warning(bool with_adam = true) const;
-  PolicyStatus status() const;
   /// Whether the method has state that belongs to no single tensor, as policies and lgc do.
   bool spans_model() const;
   /// True if "auto" has turned compression off for the next step and no residual is due. All ranks
@@ -224,17 +213,6 @@ class LossyState {
 
   // "lgc" trains its network by itself. A program needs these only to read or replace that network.
 
-  /// It has no network: the exchanges of a step leave samples.
-  bool wants_samples() const noexcept;
-  /// The mean of all ranks' codes is decoded (mode=ring).
-  bool learns_ring() const noexcept;
-  /// The samples are for a network of version 2 (decoder=linear): they are divided by the leader's
-  /// root mean square per tensor, and multiplied by its signs.
-  bool learns_linear_decoder() const noexcept;
-  /// The learning steps are over. Without `set_network`, the next step gets rank 0's trained one.
-  bool wants_network() const noexcept;
-  /// Those of the last step, on every rank the same; leaves none.
-  std::vector<LearningSample> take_samples();
   /// Codes go by this network from now on (docs/spec/exchange-protocol.md 9.4): to be called
   /// on all ranks, between steps. Throws Error(corrupt | truncated | unsupported | limit) for bytes
   /// that are none, Error(invalid_argument) where the method has no network; nothing is changed

@@ -1,4 +1,4 @@
-#include "gradwire/block_mask.h"
+#include "methods/experimental/mpd/block_mask.h"
 
 #include "bindings.h"
 

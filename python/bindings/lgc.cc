@@ -2,7 +2,7 @@
 #include <nanobind/stl/tuple.h>
 
 #include "bindings.h"
-#include "methods/experimental/lgc/access.h"
+#include "methods/lgc/access.h"
 
 namespace gradwire::python {
 namespace {

@@ -14,11 +14,12 @@
 #include <nanobind/stl/unique_ptr.h>
 
 #include "bindings.h"
-#include "gradwire/planner.h"
 #include "gradwire/updates.h"
 #include "methods/copies.h"
 #include "methods/forks.h"
+#include "methods/lgc/access.h"
 #include "methods/non_finite.h"
+#include "methods/policy/planner.h"
 #include "methods/saved_size.h"
 #include "methods/shared_state.h"
 #include "methods/tensor_state.h"
@@ -173,8 +174,8 @@ void bind_lossy(nb::module_& module) {
           "state"_a.noconvert())
       .def_prop_ro("saved_size", &lossy::saved_size)
       .def("save_into", &save_into, "output"_a.noconvert())
-      .def_prop_ro("wants_samples", &LossyState::wants_samples)
-      .def_prop_ro("wants_network", &LossyState::wants_network)
+      .def_prop_ro("wants_samples", &lgc::wants_samples)
+      .def_prop_ro("wants_network", &lgc::wants_network)
       .def(
           "set_network",
           [](LossyState& state, const nb::bytes& network) { state.set_network(bytes_of(network)); },
@@ -183,7 +184,7 @@ void bind_lossy(nb::module_& module) {
       .def("has_momentum", &LossyState::has_momentum, "name"_a)
       .def("delays", &LossyState::delays, "keep"_a = nb::none())
       .def("plan", &LossyState::plan)
-      .def("status", &LossyState::status)
+      .def("status", &lossy::policy_status)
       .def_prop_ro("spans_model", &LossyState::spans_model)
       .def_prop_ro("is_plain", &LossyState::is_plain)
       .def("note_plain", &LossyState::note_plain, "seconds"_a)
@@ -204,7 +205,6 @@ void bind_lossy(nb::module_& module) {
           },
           "name"_a, "accumulates"_a, "momentum"_a = nb::none(), "nesterov"_a = false,
           "may_be_undone"_a = false)
-      .def("undo", &LossyState::undo, "name"_a)
       .def("limit_warm_up", &lossy::limit_warm_up, "plain_bits"_a)
       .def("keep_copies_equal", &lossy::keep_copies_equal, "names"_a, "has_same_layout"_a)
       .def("would_drift", &lossy::would_drift, "name"_a)

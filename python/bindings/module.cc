@@ -1,11 +1,10 @@
 // The extension module gradwire._core: conversions and calls, no logic.
 #include "api/plugin_sizes.h"
+#include "base/environment.h"
+#include "base/memory_limits.h"
+#include "base/threads/cores.h"
 #include "bindings.h"
-#include "files/formats/linked_zstd.h"
-#include "gradwire/cores.h"
-#include "gradwire/environment.h"
 #include "gradwire/gradwire.h"
-#include "gradwire/memory.h"
 #include "transport/nccl_encryption.h"
 
 NB_MODULE(_core, module) {
@@ -25,7 +24,6 @@ NB_MODULE(_core, module) {
     return gradwire::coded_size_of_deltas(span_of(before), span_of(after));
   });
   nanobind::set_leak_warnings(false);  // the library never prints
-  gradwire::files::use_linked_zstd();
   bind_errors();
   bind_functions(module);
   bind_contexts(module);

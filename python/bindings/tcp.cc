@@ -1,5 +1,5 @@
 // The TCP transport. Calls that code or wait release the GIL.
-#include "gradwire/tcp.h"
+#include "transport/tcp.h"
 
 #include <nanobind/stl/array.h>
 #include <nanobind/stl/function.h>

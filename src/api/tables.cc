@@ -1,6 +1,6 @@
-// The calls of gradwire/tables.h.
+// The calls of api/tables.h.
 
-#include "gradwire/tables.h"
+#include "api/tables.h"
 
 #include "api/frame_access.h"
 #include "base/fail.h"

@@ -7,7 +7,6 @@
 
 #include "base/formatted.h"
 #include "base/near_names.h"
-#include "gradwire/environment.h"
 
 extern "C" char** environ;  // NOLINT: not every system's headers declare it
 

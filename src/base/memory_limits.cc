@@ -14,7 +14,6 @@
 
 #include "base/cgroups.h"
 #include "base/formatted.h"
-#include "gradwire/memory.h"
 
 namespace gradwire {
 namespace {

@@ -5,20 +5,11 @@
 
 namespace gradwire::lossy {
 
-/// What a trainer has to know. LossyState documents each field.
-struct Training {
-  bool is_ring = false;
-  bool has_linear_decoder = false;
-  std::uint64_t steps = 0;  ///< after the pipeline's `start`
-};
-
 /// Its shared state is the network. Until there is one, rank 0 has a training state.
 class LearnedMethod : public LossyMethod {
  public:
   using LossyMethod::LossyMethod;
 
-  virtual Training training() const noexcept = 0;
-  virtual std::vector<LearningSample> take_samples() = 0;
   virtual void set_network(ByteSpan bytes) = 0;
 
   /// The result is empty unless this rank is training a network.

@@ -183,9 +183,10 @@ std::vector<std::pair<std::string, std::string>> LossyState::plan() const {
 
 bool LossyState::spans_model() const { return state_->methods.base().spans_model(); }
 
-PolicyStatus LossyState::status() const {
-  const std::scoped_lock lock(state_->mutex);
-  const auto* policy = policy_of(*state_);
+PolicyStatus lossy::policy_status(const LossyState& state) {
+  const exchange::LossyParameters& parameters = exchange::LossyParameters::of(state);
+  const std::scoped_lock lock(parameters.mutex);
+  const auto* policy = policy_of(parameters);
   return policy != nullptr ? policy->status() : PolicyStatus();
 }
 
@@ -335,25 +336,6 @@ std::uint64_t LossyState::saved_bound(std::span<const LossyTensor> tensors) cons
            const auto* learned = dynamic_cast<const lossy::LearnedMethod*>(&methods.base());
            return learned != nullptr ? learned->training_state_bound() : 0;
          });
-}
-
-bool LossyState::wants_samples() const noexcept { return learned_of(*state_) && network().empty(); }
-
-bool LossyState::learns_ring() const noexcept {
-  return learned_of(*state_) && learned_of(*state_)->training().is_ring;
-}
-
-bool LossyState::learns_linear_decoder() const noexcept {
-  return learned_of(*state_) && learned_of(*state_)->training().has_linear_decoder;
-}
-
-bool LossyState::wants_network() const noexcept {
-  return wants_samples() &&
-         step() >= state_->methods.base().pipeline().start + learned_of(*state_)->training().steps;
-}
-
-std::vector<LearningSample> LossyState::take_samples() {
-  return learned_of(*state_) ? learned_of(*state_)->take_samples() : std::vector<LearningSample>();
 }
 
 void LossyState::set_network(std::span<const std::uint8_t> bytes) {

@@ -1,4 +1,4 @@
-#include "gradwire/continuation.h"
+#include "store/continuation.h"
 
 #include <algorithm>
 #include <set>

@@ -5,8 +5,8 @@
 #include <unistd.h>
 
 #include "exchange/protocol/peer_error.h"
-#include "gradwire/tcp.h"
 #include "transport/mesh.h"
+#include "transport/tcp.h"
 
 namespace gradwire {
 

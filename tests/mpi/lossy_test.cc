@@ -48,7 +48,7 @@ struct Rank {
   Rank(const std::string& spec, unsigned rank,
        const std::vector<LossyTensor>& tensors = kBucketTensors)
       : state(spec, rank, world_size()), bucket(state, 3, DType::f32, tensors) {
-    if (state.wants_network()) state.set_network(identity_network());
+    if (lgc::wants_network(state)) state.set_network(identity_network());
   }
   std::unique_ptr<Exchange> start(const LossyStep& facts) {
     return bucket.reduce({reinterpret_cast<std::uint8_t*>(data.data()), 4 * data.size()}, 0, facts);

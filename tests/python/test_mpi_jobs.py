@@ -59,7 +59,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory):
-    libraries = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a"]
+    libraries = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a", "-lzstd"]
     if not libraries[0].exists():
         pytest.skip("needs a build with MPI")
     needs_program("mpirun")

@@ -323,7 +323,7 @@ def test_the_guides_overlapped_loop_gives_the_mean(prefix, tmp_path):
     (tmp_path / "loop.cc").write_text(OVERLAPPED.replace("SNIPPET", snippet))
     (folder,) = {path.parent for path in prefix.glob("lib*/**/libgradwire_mpi.*")}
     options = ["-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{prefix}/include"]
-    libraries = [f"-L{folder}", f"-Wl,-rpath,{folder}", "-lgradwire_mpi", "-lgradwire"]
+    libraries = [f"-L{folder}", f"-Wl,-rpath,{folder}", "-lgradwire_mpi", "-lgradwire", "-lzstd"]
     run("mpicxx", *options, tmp_path / "loop.cc", *libraries, "-o", tmp_path / "loop")
     run("mpirun", "-n", 2, tmp_path / "loop")
 
@@ -339,7 +339,7 @@ def gennorm_bench(tmp_path_factory):
     """It is compiled here, because the tests' build leaves the benchmarks out."""
     output = tmp_path_factory.mktemp("bench") / "gennorm_bench"
     includes = [f"-I{ROOT / folder}" for folder in ("include", "src", "testbed/cpp")]
-    inputs = [ROOT / "bench/micro/gennorm.cc", BUILD / "libgradwire.a"]
+    inputs = [ROOT / "bench/micro/gennorm.cc", BUILD / "libgradwire.a", "-lzstd"]
     run("c++", "-std=c++20", "-Og", "-DFMT_HEADER_ONLY", *includes, *inputs, "-o", output)
     return output
 

@@ -55,5 +55,7 @@ def test_level_0_reads_no_uninitialized_memory(tmp_path):
         pytest.skip("no build to link: run `make build`")
     program = tmp_path / "program"
     command = ["c++", "-std=c++20", "-Og", f"-I{ROOT}/include", "-xc++", "-", "-xnone", LIBRARY]
-    subprocess.run([*command, "-pthread", "-o", program], input=SOURCE, text=True, check=True)
+    subprocess.run(
+        [*command, "-lzstd", "-pthread", "-o", program], input=SOURCE, text=True, check=True
+    )
     subprocess.run(["valgrind", "--quiet", "--error-exitcode=9", program], check=True)

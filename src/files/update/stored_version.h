@@ -10,7 +10,7 @@
 
 #include "files/update/local_tensors.h"
 #include "files/update/stored_file.h"
-#include "gradwire/continuation.h"
+#include "store/continuation.h"
 
 namespace gradwire::files {
 

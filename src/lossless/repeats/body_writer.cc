@@ -15,11 +15,11 @@ namespace {
 
 class RepeatsWriter {
  public:
-  RepeatsWriter(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
-                const zstd::Library& library)
+  RepeatsWriter(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive)
       : tensor_(&tensor), options_(options), in_archive_(in_archive), index_(tensor.count()) {
     while (workers_.size() < std::min<std::size_t>(index_.size(), options.threads))
-      workers_.push_back({.zstd = {library, options.level}, .memory = EncoderMemory(), .body = {}});
+      workers_.push_back(
+          {.zstd = ZstdEncoder(options.level), .memory = EncoderMemory(), .body = {}});
   }
 
   void write(Bytes& out) {
@@ -135,8 +135,8 @@ class RepeatsWriter {
 }  // namespace
 
 void write_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
-                   const zstd::Library& library, Bytes& out) {
-  RepeatsWriter(tensor, options, in_archive, library).write(out);
+                   Bytes& out) {
+  RepeatsWriter(tensor, options, in_archive).write(out);
 }
 
 }  // namespace gradwire::lossless

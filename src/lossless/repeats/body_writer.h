@@ -1,6 +1,5 @@
 #pragma once
 
-#include "base/zstd/library.h"
 #include "lossless/repeats/chunked_tensor.h"
 
 namespace gradwire::lossless {
@@ -8,6 +7,6 @@ namespace gradwire::lossless {
 /// Appends a frame of pipeline `repeats`, or with `in_archive` a body. Each chunk takes the smaller
 /// of its two kinds.
 void write_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
-                   const zstd::Library& library, Bytes& out);
+                   Bytes& out);
 
 }  // namespace gradwire::lossless

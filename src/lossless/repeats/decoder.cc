@@ -1,26 +1,19 @@
 #include "lossless/repeats/decoder.h"
 
+#include <zstd.h>
+
 #include "base/fail.h"
-#include "base/zstd/library.h"
 
 namespace gradwire::lossless {
 namespace {
 
 void decode_zstd(const frame::TensorBody& body, std::uint64_t c, std::span<std::uint8_t> out) {
-  const zstd::Library* const library = zstd::library();
-  if (library == nullptr) {
-    fail(ErrorKind::unsupported,
-         "chunk {} at byte {}: needs zstd's shared library, release 1.4 or later, which could not "
-         "be loaded; install it (Debian: libzstd1)",
-         c, body.chunk_offset(c));
-  }
   // The magic number keeps input away from zstd's decoders of legacy formats.
-  constexpr std::uint32_t kZstdMagic = 0xFD2FB528;
   const ByteSpan in = body.chunk(c);
-  if (in.size() < sizeof kZstdMagic || load<std::uint32_t>(in.data()) != kZstdMagic ||
-      library->content_size(in.data(), in.size()) != out.size() ||
-      library->frame_size(in.data(), in.size()) != in.size() ||
-      library->decompress(out.data(), out.size(), in.data(), in.size()) != out.size()) {
+  if (in.size() < sizeof(std::uint32_t) || load<std::uint32_t>(in.data()) != ZSTD_MAGICNUMBER ||
+      ZSTD_getFrameContentSize(in.data(), in.size()) != out.size() ||
+      ZSTD_findFrameCompressedSize(in.data(), in.size()) != in.size() ||
+      ZSTD_decompress(out.data(), out.size(), in.data(), in.size()) != out.size()) {
     fail(ErrorKind::corrupt,
          "chunk {} at byte {}: expected one valid zstd frame that holds {} bytes", c,
          body.chunk_offset(c), out.size());

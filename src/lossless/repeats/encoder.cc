@@ -20,7 +20,7 @@ bool allows_repeats(DType dtype, const CompressOptions& options) {
 bool try_repeats(const ChunkedTensor& tensor, const CompressOptions& options, bool in_archive,
                  std::size_t usual_bytes, Bytes& out) {
   const std::size_t start = out.size();
-  write_repeats(tensor, options, in_archive, *zstd::library(), out);
+  write_repeats(tensor, options, in_archive, out);
   // Even if no chunk has used zstd, each may have found a better plan than the whole tensor.
   const bool is_kept = is_real_saving(out.size() - start, usual_bytes);
   if (!is_kept) out.resize(start);

@@ -77,7 +77,7 @@ class Forecast {
     return is_promising();
   }
 
-  bool try_zstd(const zstd::Library& library) {
+  bool try_zstd() {
     const std::size_t size = tensor_->header().bytes();
     const DType dtype = tensor_->header().dtype;
     const std::size_t bytes =
@@ -90,7 +90,7 @@ class Forecast {
       if (trial.copied_share >= kSureCopiedShare || size < min_sampled_bytes(dtype)) return;
       if (chunk.represented_bytes() > 0) trial.sample = chunk.draw(bytes);
       if (trial.sample.empty()) return;
-      if (!encoders[worker]) encoders[worker].emplace(library, options_.level);
+      if (!encoders[worker]) encoders[worker].emplace(options_.level);
       Bytes frame;
       const std::size_t by_short_matches = encoders[worker]->encode(trial.sample, frame);
       // A whole chunk has more earlier values to match. On dequantized weights, that about doubles
@@ -184,8 +184,7 @@ bool promises_saving(const ChunkedTensor& tensor, const CompressOptions& options
                      const UsualChunks& usual) {
   Forecast forecast(tensor, options);
   if (!forecast.probe(usual.pipeline == frame::Pipeline::hybrid_huffman)) return false;
-  const zstd::Library* const library = zstd::library();
-  if (library == nullptr || !forecast.try_zstd(*library)) return false;
+  if (!forecast.try_zstd()) return false;
   // The cheaper comparison comes first.
   return usual.is_encoded ? forecast.compare_with(usual) && forecast.compare_with_samples()
                           : forecast.compare_with_samples() && forecast.compare_with(usual);

@@ -4,10 +4,8 @@
 
 namespace gradwire::lossless {
 
-ZstdEncoder::ZstdEncoder(const zstd::Library& library, int level)
-    : library_(&library),
-      context_(library.create_context(), library.free_context),
-      thorough_level_(level >= 3 ? 5 : 3) {
+ZstdEncoder::ZstdEncoder(int level)
+    : context_(ZSTD_createCCtx(), ZSTD_freeCCtx), thorough_level_(level >= 3 ? 5 : 3) {
   if (!context_) throw std::bad_alloc();
 }
 
@@ -24,11 +22,11 @@ std::size_t ZstdEncoder::encode(ByteSpan data, Bytes& frame) {
 }
 
 ByteSpan ZstdEncoder::compress(ByteSpan data, int level, int min_match) {
-  library_->set_parameter(context_.get(), zstd::kLevelParameter, level);
-  library_->set_parameter(context_.get(), zstd::kMinMatchParameter, min_match);
-  buffer_.resize(library_->compress_bound(data.size()));
+  ZSTD_CCtx_setParameter(context_.get(), ZSTD_c_compressionLevel, level);
+  ZSTD_CCtx_setParameter(context_.get(), ZSTD_c_minMatch, min_match);
+  buffer_.resize(ZSTD_compressBound(data.size()));
   const std::size_t size =
-      library_->compress(context_.get(), buffer_.data(), buffer_.size(), data.data(), data.size());
+      ZSTD_compress2(context_.get(), buffer_.data(), buffer_.size(), data.data(), data.size());
   // Error codes are huge sizes. With this much room, only an allocation can fail.
   if (size > buffer_.size()) throw std::bad_alloc();
   return {buffer_.data(), size};

@@ -1,10 +1,10 @@
 #pragma once
 
 #include <memory>
+#include <zstd.h>
 
 #include "base/buffer.h"
 #include "base/bytes.h"
-#include "base/zstd/library.h"
 
 namespace gradwire::lossless {
 
@@ -12,7 +12,7 @@ namespace gradwire::lossless {
 class ZstdEncoder {
  public:
   /// `level` is the codec's, 2 or 3.
-  ZstdEncoder(const zstd::Library& library, int level);
+  explicit ZstdEncoder(int level);
 
   /// Replaces the content of `frame`.
   /// Returns how many bytes the pass for short matches has saved.
@@ -22,8 +22,7 @@ class ZstdEncoder {
   /// The result is valid until the next call.
   ByteSpan compress(ByteSpan data, int level, int min_match);
 
-  const zstd::Library* library_;
-  std::unique_ptr<void, std::size_t (*)(void*)> context_;
+  std::unique_ptr<ZSTD_CCtx, decltype(&ZSTD_freeCCtx)> context_;
   int thorough_level_;
   Buffer buffer_;
 };

@@ -1,4 +1,4 @@
-#include "gradwire/planner.h"
+#include "methods/policy/planner.h"
 
 #include <cmath>
 

@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <map>
 
-#include "gradwire/planner.h"
+#include "methods/policy/planner.h"
 
 namespace gradwire::lossy {
 

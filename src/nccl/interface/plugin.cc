@@ -6,7 +6,6 @@
 
 #include "base/environment.h"
 #include "base/fail.h"
-#include "gradwire/environment.h"
 #include "nccl/coding/content.h"
 #include "nccl/coding/piece_codec.h"
 #include "nccl/interface/handle.h"

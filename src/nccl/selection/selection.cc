@@ -7,7 +7,6 @@
 
 #include "base/environment.h"
 #include "base/formatted.h"
-#include "gradwire/environment.h"
 #include "nccl/selection/other_plugin.h"
 #include "nccl/selection/rdma.h"
 #include "transport/nccl_encryption.h"

@@ -7,8 +7,8 @@
 #include <string>
 #include <vector>
 
-#include "gradwire/tcp.h"
 #include "transport/sockets/address.h"
+#include "transport/tcp.h"
 
 namespace gradwire::transport {
 

@@ -5,8 +5,8 @@
 #include <functional>
 #include <memory>
 
-#include "gradwire/tcp.h"
 #include "transport/sockets/socket.h"
+#include "transport/tcp.h"
 
 struct ssl_ctx_st;
 struct ssl_st;

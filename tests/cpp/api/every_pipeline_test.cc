@@ -4,7 +4,6 @@
 #include "support/allocations_testing.h"
 #include "support/tensor_testing.h"
 #ifndef __x86_64__
-#include "base/zstd/library.h"
 #endif
 
 namespace gradwire::testing {
@@ -138,13 +137,6 @@ class EveryPipeline : public ::testing::TestWithParam<PipelineExample> {
     }
     decompressor.finish();
     EXPECT_TRUE(out == tensor.data);
-  }
-
-  void SetUp() override {
-#ifndef __x86_64__
-    if (GetParam().pipeline == Pipeline::repeats && zstd::library() == nullptr)
-      GTEST_SKIP() << "an emulated system has no zstd";
-#endif
   }
 };
 

@@ -6,7 +6,6 @@
 #include <map>
 
 #include "base/formatted.h"
-#include "base/zstd/library.h"
 #include "gradwire/delta.h"
 #include "gradwire/hash.h"
 #include "gradwire/methods.h"
@@ -61,8 +60,6 @@ std::map<std::string, std::vector<Tensor>> restore_all() {
     const std::string expected = field(line, "decoded_xxh3");
     if (expected.empty()) continue;
     const std::string name = line.substr(3, line.find("\":") - 3);
-    // The emulated ARM system has no zstd.
-    if (name.starts_with("repeats-") && zstd::library() == nullptr) continue;
     std::vector<Tensor>& tensors = all[name];
     tensors = restore(read_golden(name), field(line, "reference"));
     Bytes joined;

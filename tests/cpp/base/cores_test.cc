@@ -1,4 +1,4 @@
-#include "gradwire/cores.h"
+#include "base/threads/cores.h"
 
 #include <sched.h>
 #include <thread>

@@ -9,7 +9,6 @@
 #include <sys/syscall.h>
 
 #include "base/formatted.h"
-#include "gradwire/memory.h"
 
 namespace gradwire {
 namespace {

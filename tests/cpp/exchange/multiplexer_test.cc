@@ -155,7 +155,7 @@ std::vector<Bytes> lossy_outcome(const std::string& spec, unsigned world, bool m
   }
   for (LossyState& state : states) {
     outcome.push_back(state.save());
-    for (const LearningSample& sample : state.take_samples())
+    for (const LearningSample& sample : samples_of(state))
       outcome.emplace_back(bytes_of(sample.values).begin(), bytes_of(sample.values).end());
   }
   return outcome;

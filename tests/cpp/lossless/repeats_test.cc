@@ -1,25 +1,16 @@
-#include "base/zstd/library.h"
 #include "gradwire/frame.h"
 #include "lossless/plan_cache.h"
 #include "lossless/repeats/forecast.h"
 #include "lossless/repeats/probe.h"
 #include "lossless/tensor_decoder.h"
 #include "support/tensor_testing.h"
+#include "support/zstd_calls.h"
 
 namespace gradwire::testing {
 namespace {
 
-/// These tests use the system's zstd, as a program does that links only the library.
 class RepeatsTest : public ::testing::Test {
  protected:
-  void SetUp() override {
-#ifndef __x86_64__
-    if (library_ == nullptr) GTEST_SKIP() << "an emulated system has no zstd";
-#endif
-    ASSERT_NE(library_, nullptr);
-  }
-  void TearDown() override { zstd::use_library(library_); }
-
   /// The first chunk has equal rows, and the rest is noise.
   static Owned mixed() {
     Owned tensor = TensorMaker(1)(DType::f32, {4500, 64}, Content::normal);
@@ -28,24 +19,12 @@ class RepeatsTest : public ::testing::Test {
   }
 
   /// Returns the share of the tensor that zstd's passes read, and the frame's pipeline.
-  std::pair<double, std::string> work_of_zstd(const Owned& tensor) const {
-    static std::size_t bytes = 0;
-    static zstd::Library real;
-    static zstd::Library counting;
-    bytes = 0;
-    counting = real = *library_;
-    counting.compress = [](void* context, void* dst, std::size_t room, const void* src,
-                           std::size_t n) {
-      bytes += n;
-      return real.compress(context, dst, room, src, n);
-    };
-    zstd::use_library(&counting);
+  static std::pair<double, std::string> work_of_zstd(const Owned& tensor) {
+    const std::size_t before = bytes_given_to_zstd();
     const std::string pipeline = tensor_info(compress(tensor.view())).pipeline;
+    const std::size_t bytes = bytes_given_to_zstd() - before;
     return {static_cast<double>(bytes) / static_cast<double>(tensor.data.size()), pipeline};
   }
-
- private:
-  const zstd::Library* library_ = zstd::library();
 };
 
 TEST_F(RepeatsTest, DecodesInPiecesAndAcrossChunks) {
@@ -61,20 +40,6 @@ TEST_F(RepeatsTest, DecodesInPiecesAndAcrossChunks) {
                       restored);
   decompressor.finish();
   EXPECT_TRUE(restored == tensor.data);
-}
-
-TEST_F(RepeatsTest, WithoutZstdItWritesOtherPipelinesAndNamesWhatIsMissing) {
-  const Owned tensor = mixed();
-  const Bytes frame = compress(tensor.view());
-  zstd::use_library(nullptr);
-  EXPECT_TRUE(decompress(compress(tensor.view())).data == tensor.data);
-  try {
-    decompress(frame);
-    ADD_FAILURE() << "the frame needs zstd";
-  } catch (const Error& error) {
-    EXPECT_EQ(error.kind(), ErrorKind::unsupported);
-    EXPECT_NE(std::string(error.what()).find("libzstd1"), std::string::npos);
-  }
 }
 
 TEST_F(RepeatsTest, ExchangesUseZstdButThePluginsEntryPointDoesNot) {

@@ -13,9 +13,9 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "api/tables.h"
 #include "gradwire/compress.h"
 #include "gradwire/frame.h"
-#include "gradwire/tables.h"
 #include "stages/entropy/huffman.h"
 #include "stages/entropy/static_tables.h"
 #include "support/entropy_testing.h"

@@ -44,7 +44,7 @@ class StreamedJob {
     for (unsigned r = 0; r < world_; ++r) {
       LossyState& state = states_.emplace_back(options_.spec, r / options_.per_node, options_.nodes,
                                                options_.threads);
-      if (state.wants_network()) state.set_network(identity_network());
+      if (lgc::wants_network(state)) state.set_network(identity_network());
       LocalGroup group{.rank = r, .nodes = {}, .coders = {}};
       if (options_.per_node > 1) {
         group.nodes = labels();

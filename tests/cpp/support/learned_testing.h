@@ -7,7 +7,8 @@
 
 #include "base/bytes.h"
 #include "base/numeric/counter_random.h"
-#include "methods/experimental/lgc/network.h"
+#include "methods/lgc/access.h"
+#include "methods/lgc/network.h"
 
 namespace gradwire::testing {
 

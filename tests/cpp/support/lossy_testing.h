@@ -7,11 +7,22 @@
 #include "base/bytes.h"
 #include "base/numeric/counter_random.h"
 #include "gradwire/lossy.h"
+#include "methods/lgc/method.h"
+#include "methods/state.h"
 #include "support/error_testing.h"
 #include "support/learned_testing.h"
 #include "support/loopback.h"
 
 namespace gradwire::testing {
+
+/// What `lgc` has kept of the last step for its trainer. Other methods keep nothing.
+inline std::vector<LearningSample> samples_of(const LossyState& state) {
+  std::vector<LearningSample> samples;
+  const auto& method = exchange::LossyParameters::of(state).methods.base();
+  if (const auto* learned = dynamic_cast<const lossy::Lgc*>(&method))
+    for (const auto& entry : learned->samples()) samples.push_back(entry.second);
+  return samples;
+}
 
 using exchange::Loopback;
 using Floats = std::vector<float>;
@@ -49,7 +60,7 @@ struct World {
       : n(count(tensors)), data(world) {
     for (unsigned r = 0; r < world; ++r) {
       states.push_back(std::make_unique<LossyState>(spec, r, world));
-      if (states[r]->wants_network()) states[r]->set_network(identity_network());
+      if (lgc::wants_network(*states[r])) states[r]->set_network(identity_network());
       buckets.emplace_back(*states[r], 0, DType::f32, tensors);
     }
   }

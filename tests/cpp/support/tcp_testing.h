@@ -4,7 +4,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
-#include "gradwire/tcp.h"
+#include "transport/tcp.h"
 
 namespace gradwire::testing {
 
