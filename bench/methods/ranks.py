@@ -72,7 +72,7 @@ class Gradwire(Dense):
         stats = [exchange.stats() for exchange in exchanges]
         self.decode_s = sum(rank["decode_s"] for rank in stats) / self.ranks
         phases = [rank[phase] for rank in stats for phase in ("to_owners", "from_owners")]
-        return float(sum(p["payload"] + p["header"] + p["padding"] for p in phases) / self.ranks)
+        return float(sum(p["payload"] + p["header"] for p in phases) / self.ranks)
 
     def end_step(self, state: _core.LossyState) -> None:
         if self.outcome is not None and state is self.states[0]:

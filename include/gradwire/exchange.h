@@ -93,12 +93,11 @@ struct WayBytes {
   std::uint64_t original = 0;  ///< of what was encoded
   std::uint64_t payload = 0;   ///< what it was encoded to, as far as it was sent
   std::uint64_t headers = 0;   ///< envelopes and headers of messages
-  std::uint64_t padding = 0;   ///< always 0
-  std::uint64_t sent() const noexcept { return payload + headers + padding; }
+  std::uint64_t sent() const noexcept { return payload + headers; }
 };
 
-/// Bytes of one group's tensors, both ways together, once for each receiver. Headers and padding
-/// belong to no group.
+/// Bytes of one group's tensors, both ways together, once for each receiver. Headers belong to no
+/// group.
 struct GroupBytes {
   std::uint64_t original = 0;
   std::uint64_t payload = 0;  ///< what it was encoded to, sent or not

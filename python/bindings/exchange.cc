@@ -111,7 +111,6 @@ Fields way_fields(const WayBytes& way) {
   fields["original"] = way.original;
   fields["payload"] = way.payload;
   fields["header"] = way.headers;
-  fields["padding"] = way.padding;
   return fields;
 }
 

@@ -140,7 +140,7 @@ def fail_after_a_step(rank, world, variables):
         optimizer.step()
         dist.barrier(gloo)
         if fails:
-            state.error = gradwire.TransportError("the script gives up")
+            state._session.abort(gradwire.TransportError("the script gives up"))
         weights.append(bits(model.parameters()))
     assert weights[1] == weights[0]
 
@@ -161,7 +161,7 @@ def miss_the_gather(rank, world):
             node._group = mock.Mock(wraps=node._group, _allgather_base=mock.Mock())
         model(step).backward()
     dist.barrier(gloo)
-    state.error = gradwire.TransportError("the script gives up")
+    state._session.abort(gradwire.TransportError("the script gives up"))
     torch.cuda.synchronize()
     return any("are not valid" in record.getMessage() for record in log.buffer)
 

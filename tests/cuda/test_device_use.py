@@ -143,7 +143,7 @@ def fail_in_a_step(rank, world):
     state.reset()
     model.zero_grad()
     model(1).backward()
-    state.error = TransportError("the script gives up")
+    state._session.abort(TransportError("the script gives up"))
     with pytest.raises(RuntimeError, match="the script gives up"):
         model(2).backward()
     state._next_index = 1  # as after a pass that was cut short

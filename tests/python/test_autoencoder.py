@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from gradwire import CorruptError, _core
-from gradwire.torch._experimental.lgc.migration import migrated
+from gradwire.torch._lgc.migration import migrated
 from torch.nn.functional import mse_loss
 
 from testbed.autoencoder import LINEAR_WIDTHS, Autoencoder, Widths

@@ -15,7 +15,7 @@ FRONT_ENDS = {
 LAYERS = [
     {"_compat", "_stats", "_layout", "_packing", "_extension", "reference", "_config.spec"},
     {"_comm"},
-    {"_config", "_experimental", "_blockwise"},
+    {"_config", "_experimental", "_blockwise", "_lgc"},
     {"_lossy"},
     {"_loop"},
     {"_session"},

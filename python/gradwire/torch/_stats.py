@@ -11,6 +11,7 @@ from typing import Any
 
 _logger = logging.getLogger("gradwire.torch")
 _BATCH = 64  # exchanges
+_WAYS = ("to_owners", "from_owners", "reduce_scatter", "all_gather")
 
 
 @dataclass
@@ -20,12 +21,11 @@ class Way:
     original_bytes: int = 0  #: of the dense tensors
     payload_bytes: int = 0  #: after compression
     header_bytes: int = 0  #: 48 per message
-    padding_bytes: int = 0  #: 0, except in totals from older checkpoints
 
     @property
     def sent_bytes(self) -> int:
-        """Payload, headers, padding."""
-        return self.payload_bytes + self.header_bytes + self.padding_bytes
+        """Payload and headers."""
+        return self.payload_bytes + self.header_bytes
 
     @property
     def size_fraction(self) -> float:
@@ -40,7 +40,7 @@ class Way:
 class Group:
     """Bytes of the parameters of one rule, or of those that no rule matches.
 
-    All phases together, counted once per receiver. Headers and padding belong to no group.
+    All phases together, counted once per receiver. Headers belong to no group.
     """
 
     original_bytes: int = 0  #: of the dense tensors
@@ -177,7 +177,7 @@ class Stats:
 
     @property
     def sent_bytes(self) -> int:
-        """All bytes of exchanges: payload, headers, padding; without plain collectives."""
+        """All bytes of exchanges: payload and headers, without plain collectives."""
         return self.exchanged.sent_bytes
 
     @property
@@ -318,13 +318,17 @@ class Counters:
         # A distributed checkpoint must hold every key of the fresh state that it is loaded into.
         if not totals["between_nodes"]["ring_bytes"]:
             del totals["between_nodes"]
+        for way in _WAYS:  # It also loads no other keys, and old checkpoints count padding.
+            totals[way]["padding_bytes"] = 0
         return totals
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take over totals; counters that this version does not know are dropped."""
         totals = _known(Stats, state)
-        for way in ("to_owners", "from_owners", "reduce_scatter", "all_gather"):
-            totals[way] = Way(**_known(Way, totals.get(way, {})))
+        for way in _WAYS:
+            saved = totals.get(way, {})
+            totals[way] = Way(**_known(Way, saved))
+            totals[way].header_bytes += saved.get("padding_bytes", 0)
         groups = totals.get("groups", {})
         groups = json.loads(groups) if isinstance(groups, str) else groups
         totals["groups"] = {name: Group(**_known(Group, group)) for name, group in groups.items()}
@@ -366,7 +370,7 @@ def with_half_the_original(counted: dict[str, Any]) -> dict[str, Any]:
 
 
 def _way(counted: dict[str, int]) -> Way:
-    return Way(**{f"{what}_bytes": count for what, count in counted.items()})
+    return Way(counted["original"], counted["payload"], counted["header"])
 
 
 def _as_group(way: Way) -> dict[str, int]:

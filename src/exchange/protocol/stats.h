@@ -31,7 +31,6 @@ inline void add(WayBytes& total, const WayBytes& bytes) noexcept {
   total.original += bytes.original;
   total.payload += bytes.payload;
   total.headers += bytes.headers;
-  total.padding += bytes.padding;
 }
 
 inline void add(LossyBytes& total, const LossyBytes& bytes) noexcept {

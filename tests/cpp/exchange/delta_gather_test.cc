@@ -98,7 +98,6 @@ TEST(DeltaGatherBytes, AreHeadersWhereNothingHasChanged) {
   EXPECT_EQ(sent.original, 2 * 2 * 19500u);
   EXPECT_EQ(sent.payload, 2 * parts);
   EXPECT_EQ(sent.headers, 2 * messages * kHeader);
-  EXPECT_EQ(sent.padding, 0u);
 }
 
 TEST(DeltaGatherBytes, FollowWhatHasChanged) {

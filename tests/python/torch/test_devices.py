@@ -253,7 +253,7 @@ def abort_before_the_nodes_sum(rank, world, device):
     take = NodeGroup.take
 
     def abort_and_take(*arguments):
-        state.error = gradwire.TransportError("a peer has left")
+        state._session.abort(gradwire.TransportError("a peer has left"))
         return take(*arguments)
 
     with (

@@ -87,7 +87,6 @@ def check_equal(rank: int) -> None:
         state = attach(model, "lossless", gather="delta")
         assert live(model, rank) == plain, name
         assert state.error is None
-        assert stats(model).all_gather.padding_bytes == 0
 
 
 def check_bytes(rank: int, world: int) -> None:

@@ -256,11 +256,7 @@ def test_dgc_leaves_momentum_to_other_optimizers_and_says_so():
 
 
 def check_grad_scaler(rank, world):
-    for spec, fused, reports in [
-        ("dgc", False, False),
-        ("dgc", True, False),
-        ("topk", False, True),
-    ]:
+    for spec, fused in [("dgc", False), ("dgc", True), ("topk", False)]:
         make_optimizer = sgd(momentum=0.9, weight_decay=0.01, fused=fused)
         model = wrapped()
         state = attach(model, spec)
@@ -271,10 +267,7 @@ def check_grad_scaler(rank, world):
             factor = math.inf if batch is None and rank else 1
             scaler.scale(loss_of(model, rank, batch or 0) * factor).backward()
             scaler.step(optimizer)
-            old = scaler.get_scale()
             scaler.update()
-            if reports:  # as release 0.1.0 asked for
-                state.set_learning_rate_ratio(scaler.get_scale() / old)
         assert scaler.get_scale() == 2**14
         assert_close(list(model.parameters()), fit(rank, spec, make_optimizer), rtol=0, atol=0)
     with pytest.raises(gradwire.ArgumentError, match="above 0"):

@@ -283,3 +283,37 @@ def check_ratio_beside_scale(rank, world):
 
 def test_a_learning_rate_ratio_holds_when_the_loss_scale_grows_by_as_much():
     successes(run_ranks(check_ratio_beside_scale, 2))
+
+
+def check_ratio_beside_found_scaler(rank, world):
+    results = []
+    for interval in (1, 1000):  # of the scale's doubling
+        state = attach(model := wrapped(), "topk")
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        scaler = torch.amp.GradScaler("cpu", init_scale=1.0, growth_interval=interval)
+        for step in range(3):
+            optimizer.zero_grad()
+            state.set_learning_rate_ratio(2.0)
+            scaler.scale(loss_of(model, rank, step)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        state.close()
+        results.append(bits(model))
+    assert results[0] == results[1]
+
+
+@pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="needs a GradScaler for the CPU")
+def test_a_learning_rate_ratio_holds_when_an_unbound_scaler_grows_by_as_much():
+    successes(run_ranks(check_ratio_beside_found_scaler, 2))
+
+
+def check_old_padding(rank, world):
+    state = attach(wrapped(), "lossless")
+    saved = state.state_dict()
+    saved["stats"]["to_owners"].update(payload_bytes=1000, header_bytes=48, padding_bytes=7)
+    state.load_state_dict(saved)
+    assert (state.stats().to_owners.header_bytes, state.stats().sent_bytes) == (55, 1055)
+
+
+def test_the_padding_of_old_checkpoints_counts_as_headers():
+    successes(run_ranks(check_old_padding, 1))

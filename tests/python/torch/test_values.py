@@ -169,6 +169,6 @@ def test_statistics_tell_bytes_each_way() -> None:
         for way in ways:
             assert 0 < way.payload_bytes < way.original_bytes
             assert way.header_bytes % 48 == 0
-            assert way.payload_bytes + way.header_bytes + way.padding_bytes == way.sent_bytes
+            assert way.payload_bytes + way.header_bytes == way.sent_bytes
             assert way.size_fraction < 1
     assert three[0].exchanged == three[0].to_owners + three[0].from_owners

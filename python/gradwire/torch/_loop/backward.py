@@ -66,7 +66,7 @@ class BackwardPass:
             self._agreement = repr((is_scaled, sorted(accumulating), seen))
         numbered = {self._passes.numbers[name]: own for name, own in accumulating.items()}
         self._loop.begin_pass(numbered, self._may_overflow, lossy.scale.divisor or 0, self._maximum)
-        self._means.begin_step(lossy.scale.growth)
+        self._means.begin_step()
 
     def _align_loaded_states(self) -> None:
         self._loop.align(self._maximum)

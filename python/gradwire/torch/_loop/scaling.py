@@ -34,8 +34,6 @@ class LossScale:
         #: None takes the first scale that is seen.
         self.unit: float | None = 1.0
         self.divisor: float | None = None  #: of this pass; None without loss scaling
-        #: This pass's scale over the previous one's, if the script has named no scaler or scale.
-        self.growth = 1.0
         self._given: float | None = None
 
     def set(self, scale: float | None) -> None:
@@ -63,6 +61,4 @@ class LossScale:
     def begin_pass(self) -> None:
         scale = self._given or (None if self.observed is None else float(self.observed))
         self.unit = self.unit or scale or 1.0
-        previous, self.divisor = self.divisor, None if scale is None else scale / self.unit
-        is_found = self.scaler is None and self._given is None
-        self.growth = self.divisor / previous if is_found and self.divisor and previous else 1.0
+        self.divisor = None if scale is None else scale / self.unit

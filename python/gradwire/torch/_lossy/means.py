@@ -17,6 +17,7 @@ from gradwire.torch._comm.peers import Peers
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._experimental import extension_for
+from gradwire.torch._lgc.learning import Learning
 from gradwire.torch._lossy.buckets import LossyBuckets
 from gradwire.torch._lossy.facts import Facts, fingerprint
 from gradwire.torch._lossy.local_group import LocalGroup
@@ -80,7 +81,8 @@ class LossyMeans:
         )
         self.state = _core.LossyState(text, *self.place, threads=options.threads)
         self.state.keep_from_children()
-        self.extension = extension_for(self.state, peers)
+        learns = self.state.wants_samples or self.state.network
+        self.extension = Learning(self.state, peers) if learns else extension_for(self.state, peers)
         self.tensors = Tensors(self.state, options, peers, names, shapes, scatters)
         self.buckets = LossyBuckets(self.state, self.tensors, peers, bytes_per_s)
         self.shared = SharedState(self.state, self.tensors, nodes)
@@ -132,13 +134,9 @@ class LossyMeans:
 
     # --- a step -----------------------------------------------------------------------------------
 
-    def begin_step(self, scale_growth: float) -> None:
+    def begin_step(self) -> None:
         """Take the facts of the step that begins."""
-        facts = self._next_facts
-        if facts.learning_rate_ratio == scale_growth:
-            # Scripts for 0.1.0 report a change of the loss scale this way; it is handled already.
-            facts = facts.with_learning_rate_ratio(1.0)
-        self.buckets.facts = facts
+        self.buckets.facts = self._next_facts
 
     def vote(self) -> MethodVote:
         facts, group = self.buckets.facts, self._delay_group()

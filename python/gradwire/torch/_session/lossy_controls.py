@@ -42,10 +42,6 @@ class LossyControls:
 
         ratio: the last step's rate / the next one's, the same on all ranks, else the step fails.
         Raises ArgumentError for a spec that is not lossy.
-
-        If gradwire has found a ``GradScaler`` by itself, it ignores a ratio that equals the factor
-        by which the loss scale has just changed, because scripts for release 0.1.0 report that
-        change this way. Pass ``scaler=`` or call ``set_loss_scale``, and every ratio counts.
         """
         for lossy in self._need_lossy("set_learning_rate_ratio"):
             lossy.means.set_learning_rate_ratio(ratio)

@@ -385,10 +385,6 @@ class Session:
         """The failure because of which further transfers fail."""
         return self._supervisor.error
 
-    def check_open(self) -> bool:
-        """Fail the transfers that are overdue, and tell whether any is still being waited for."""
-        return self._supervisor.check_open()
-
     def abort(self, error: BaseException) -> None:
         """Publish a failure from elsewhere and disconnect, so that no peer waits for this rank."""
         self._supervisor.abort(error)

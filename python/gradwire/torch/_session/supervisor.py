@@ -40,7 +40,7 @@ class Supervisor:
         self.staging = Staging(self.engine.submit)
         self.where = "before the first exchange"  #: what the caller's thread is waiting for
         self.on_abort: Job = lambda: None
-        self._context, self._watch = context, Watch(self.check_open)
+        self._context, self._watch = context, Watch(self._check_open)
         self._closers = [finalizers.register(self, own.close) for own in (self.engine, self._watch)]
         self._lock = threading.Lock()
         self._open: list[Pending] = []
@@ -199,7 +199,7 @@ class Supervisor:
     def final_error(self) -> GradwireError:
         return self.failures.exception(self._context.error_hint)
 
-    def check_open(self) -> bool:
+    def _check_open(self) -> bool:
         """Fail the work that is overdue, and tell whether any is still being waited for."""
         with self._lock:
             awaited = [(work.awaited_since, work) for work in self._open if work.awaited_since]

@@ -53,9 +53,6 @@ class Unsupervised:
     def guarded(self, function: Callable[[], Result]) -> Result:
         return function()
 
-    def check_open(self) -> bool:
-        return self._route.is_busy
-
     def abort(self, error: BaseException) -> None:
         """The user's group is not gradwire's to end."""
 

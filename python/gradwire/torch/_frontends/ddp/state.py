@@ -57,25 +57,8 @@ class HookState(Reporting, LossyControls):
 
     @property
     def error(self) -> GradwireError | None:
-        """The failure because of which further steps raise, or None.
-
-        Assigning None is ``reset()``; assigning an error ends the exchanges on all ranks.
-        """
+        """The failure because of which further steps raise, or None."""
         return self._session.error
-
-    @error.setter
-    def error(self, error: GradwireError | None) -> None:
-        if error is None:
-            self.reset()
-        else:
-            self._session.abort(error)
-
-    def check_open_futures(self) -> bool:
-        """Fail the futures that are overdue, and tell whether any was still open.
-
-        A thread of the hook does this regularly, so a script need not.
-        """
-        return self._session.check_open()
 
     def stats(self) -> Stats:
         """Return the totals of this rank so far."""

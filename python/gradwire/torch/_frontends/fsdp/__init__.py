@@ -32,6 +32,6 @@ def attach_sharded(
         collectives = fsdp1.attach(model, arguments, replicate_group)
     else:
         collectives = fsdp2.attach(model, arguments, replicate_group, optimizers, scaler)
-    state = ShardedState(collectives, arguments)
+    state = ShardedState(collectives)
     state.bind(optimizer=optimizer, scaler=scaler)
     return state

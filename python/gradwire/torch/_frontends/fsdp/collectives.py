@@ -185,7 +185,7 @@ class Collectives:
         distinct = {ranks_of(g): g for g in groups if g is not None and g.size() > 1}
         for group in distinct.values():
             try:
-                self.open(group, arguments, check)
+                self._open(group, arguments, check)
             except ArgumentError as error:  # the ranks of the other groups must hear of it too
                 refusal = refusal or error
         if refusal is not None:
@@ -204,7 +204,7 @@ class Collectives:
         check(options)
         return options
 
-    def open(self, group: Group, arguments: Arguments, check: Callable[[Options], None]) -> Session:
+    def _open(self, group: Group, arguments: Arguments, check: Callable[[Options], None]) -> None:
         session = self.sessions[ranks_of(group)] = open_session(
             group,
             arguments,
@@ -215,7 +215,6 @@ class Collectives:
             is_optional=True,
         )
         session.set_error_hint(ERROR_HINT)
-        return session
 
     def session_for(self, group: Group, layout: Layout, data: torch.Tensor) -> Session | None:
         """Return the session that compresses the data, or None if it goes uncompressed."""

@@ -6,25 +6,20 @@ import json
 from typing import Any
 
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._config.options import Arguments
-from gradwire.torch._config.rules import unknown_parameters
 from gradwire.torch._frontends.fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._frontends.fsdp.collectives import Collectives
-from gradwire.torch._frontends.fsdp.released import Released
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.lossy_controls import LossyControls
 from gradwire.torch._session.state_dict import place_in_job, saved_stats, with_all_keys
 from gradwire.torch._stats import Reporting, Stats
 
 
-class ShardedState(Reporting, LossyControls, Released):
+class ShardedState(Reporting, LossyControls):
     """The communication state of an FSDP model, as returned by ``attach``."""
 
-    def __init__(self, collectives: Collectives, arguments: Arguments) -> None:
+    def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
         self.options, self._counters = collectives.options, collectives.counters
-        # Keeping the function that lists the parameters would keep the model alive.
-        self._arguments = arguments._replace(parameters=unknown_parameters)
         self._place = place_in_job()
         self._is_closed = False
 
@@ -32,10 +27,6 @@ class ShardedState(Reporting, LossyControls, Released):
     def error(self) -> GradwireError | None:
         """The failure that every further pass raises, or None."""
         return self._collectives.error
-
-    @error.setter
-    def error(self, error: GradwireError | None) -> None:
-        self._collectives.error = error
 
     def stats(self) -> Stats:
         """Return the totals of this rank; a step is a backward pass that reduced gradients."""

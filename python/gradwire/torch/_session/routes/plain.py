@@ -42,10 +42,6 @@ class PlainRoute:
         self._when_idle: Job | None = None
         protect_group(self, context.group.parent)
 
-    @property
-    def is_busy(self) -> bool:
-        return bool(self._in_flight)
-
     def takes(self, layout: Layout, operands: Operands) -> bool:
         return self._supervisor is None or not self._context.tuner.spec.method
 

@@ -14,8 +14,8 @@ import torch
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch._comm.peers import Peers
-from gradwire.torch._experimental.lgc.migration import migrated
 from gradwire.torch._extension import Extension
+from gradwire.torch._lgc.migration import migrated
 
 
 class Learning(Extension):
