@@ -181,6 +181,7 @@ def test_a_large_state_is_kept_in_a_file_with_the_same_results(spec, request):
     assert found == expected
     assert small_size < 200 < record(MODEL).count_bytes() < size
     assert sorted(path.suffix for path in folder.iterdir()) == ["", *[".gwstate"] * 3]
+    assert {path.stat().st_mode & 0o077 for path in folder.glob("*.gwstate")} == {0}
 
 
 def test_a_client_whose_file_is_lost_or_damaged_gets_the_weights_again(state_folder):

@@ -14,6 +14,7 @@ from flwr.common.constant import ErrorCode
 
 from gradwire._environment import is_disabled
 from gradwire.errors import ArgumentError, LimitError, UnsupportedError
+from gradwire.integrations.flower._privacy import check_training_message
 from gradwire.integrations.flower._records import (
     KEY,
     RESEND,
@@ -135,6 +136,7 @@ class Server:
             raise ArgumentError(f"the record key {KEY!r} is reserved; wrap a strategy only once")
         settings = ConfigRecord({"spec": self._spec, "session": self._session})
         if _is_training(message.metadata):
+            check_training_message(message.content, self._spec)
             settings["step"] = self._step
         records = {}
         for key, record in message.content.array_records.items():

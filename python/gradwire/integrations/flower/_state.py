@@ -11,6 +11,7 @@ import json
 import os
 import time
 import zipfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -76,7 +77,10 @@ class ClientState:
                 if other.stat().st_mtime < time.time() - _EXPIRY_S:
                     other.unlink()
         unfinished = path.with_suffix(".gwstate-tmp")
-        with zipfile.ZipFile(unfinished, "w") as archive:
+        # Residuals tell of the client's data, and the folder may be a shared one.
+        unfinished.unlink(missing_ok=True)
+        private = partial(os.open, mode=0o600)
+        with open(unfinished, "xb", opener=private) as file, zipfile.ZipFile(file, "w") as archive:
 
             def add(data: bytes) -> str:
                 member = str(len(archive.filelist))

@@ -11,6 +11,7 @@ from typing import Any
 from flwr.serverapp.strategy import Strategy
 
 from gradwire.errors import ArgumentError
+from gradwire.integrations.flower._privacy import check_strategy
 from gradwire.integrations.flower._server import Server, Traffic
 from gradwire.integrations.flower._updates import check_spec
 
@@ -28,7 +29,7 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
     max_reply_elements: the most array elements in a reply. By default a reply may have as many as
     the message that it answers, and trained tensors must keep their shapes. A reply that is too
     large or damaged reaches ``strategy`` as an error reply.
-    Raises ArgumentError.
+    Raises ArgumentError, also for a lossy spec if the clients clip for differential privacy.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
         if limit is not None and (not isinstance(limit, int) or limit < 1):
             raise ArgumentError(f"max_reply_elements must be a positive integer, got {limit!r}")
         check_spec(spec)
+        check_strategy(strategy, spec)
         self.strategy: Any = strategy
         self._spec, self._limit = spec, limit
         self._server = Server(spec, limit)
