@@ -13,7 +13,10 @@ FRONT_ENDS = {
 }
 #: The members of a set do not import each other.
 LAYERS = [
-    {"_compat", "_stats", "_layout", "_packing", "_extension", "reference", "_config.spec"},
+    {
+        *("_compat", "_stats", "_layout", "_packing", "_sampling", "_extension", "reference"),
+        "_config.spec",
+    },
     {"_comm"},
     {"_config", "_experimental", "_blockwise", "_lgc"},
     {"_lossy"},

@@ -89,9 +89,9 @@ def test_auto_keeps_the_losses_of_fsdp2_with_prefetching():
 
 def check_mispredicted(rank, world):
     _owned._BUCKET_BYTES = 20000
-    for surprise in (
-        lambda model: backward(model, 99),
-        lambda model: model[1].weight.grad.data.mul_(3),
+    for ranks, surprise in (
+        ([1], lambda model: backward(model, 99)),
+        ([0, 1], lambda model: model[1].weight.grad.data.mul_(4)),
     ):
         plain, model = layers(), layers()
         reference = torch.optim.SGD(plain.parameters(), lr=0.5)
@@ -103,7 +103,7 @@ def check_mispredicted(rank, world):
             if step in (1, 2):
                 assert len(optimizer._reducer._overlap._started) == 3
             dist.barrier()
-            if (step, rank) == (2, 1):
+            if step == 2 and rank in ranks:
                 surprise(model)
                 surprise(plain)
             for parameter in plain.parameters():

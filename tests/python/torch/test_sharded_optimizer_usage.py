@@ -164,14 +164,10 @@ def check_copies(rank, world):
             if rank == 0:  # a copy of the model alone communicates nothing
                 loss_of(twin, 0).backward()
             assert weights(twin) == before
-        with pytest.warns(UserWarning, match=f"only rank {rank}'s shard"):
-            shard = pickled(run)
-        with pytest.raises(gradwire.ArgumentError, match="only the shard of rank 0"):
-            train(*unpickled(from_rank_0(shard)))
-        copies = [copy.deepcopy(run), unpickled(shard)]
+        copies = [copy.deepcopy(run)]
         optimizer.consolidate_state_dict()
         copies.append(unpickled(from_rank_0(None if rank else pickled(run))))
-        assert [train(*twin) for twin in copies] == [train(*run)] * 3
+        assert [train(*twin) for twin in copies] == [train(*run)] * 2
 
 
 def check_clipping(rank, world):
@@ -188,17 +184,13 @@ def check_clipping(rank, world):
             continue
         if step == 5:
             for parameter in (plain.module[2].bias, model[2].bias):
-                parameter.grad.data.add_(1.0)
+                parameter.grad.data.mul_(3.0)
         sent = optimizer.stats().reduce_scatter
         reference.step()
         optimizer.step()
         assert (optimizer.stats().reduce_scatter != sent) == (step == 5)
         # The norms differ by float32 rounding, which may move a weight below 1 by an ulp a step.
         torch.testing.assert_close(weights(model), weights(plain), rtol=0, atol=6 * 2**-24)
-    loss_of(model, 0).backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 0.05)
-    with pytest.warns(UserWarning, match=r"optimizer\.clip_grad_norm_"):
-        optimizer.step()
 
 
 def check_grad_scaler(rank, world):

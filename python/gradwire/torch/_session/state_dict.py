@@ -16,6 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._stats import Counters
 
@@ -41,6 +42,16 @@ class _StateDict(dict[str, Any]):
     def __reduce__(self) -> tuple[Any, ...]:
         """``torch.load(weights_only=True)`` takes no class of ours."""
         return OrderedDict, (), None, None, iter(self.items())
+
+
+class NotPickled:
+    """A base for objects that hold connections, and whose copies could not continue the job."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        raise ArgumentError(
+            f"a pickle or copy of a {type(self).__name__} could not resume the job; save its "
+            "state_dict() on every rank instead"
+        )
 
 
 def place_in_job() -> Place:

@@ -10,11 +10,11 @@ from gradwire.torch._frontends.fsdp.checkpoint import load_hops, save_hops
 from gradwire.torch._frontends.fsdp.collectives import Collectives
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.lossy_controls import LossyControls
-from gradwire.torch._session.state_dict import place_in_job, saved_stats, with_all_keys
+from gradwire.torch._session.state_dict import NotPickled, place_in_job, saved_stats, with_all_keys
 from gradwire.torch._stats import Reporting, Stats
 
 
-class ShardedState(Reporting, LossyControls):
+class ShardedState(Reporting, LossyControls, NotPickled):
     """The communication state of an FSDP model, as returned by ``attach``."""
 
     def __init__(self, collectives: Collectives) -> None:

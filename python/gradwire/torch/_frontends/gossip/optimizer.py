@@ -20,6 +20,7 @@ from gradwire.torch._frontends.masters.copies import Copies, assign, copies_of
 from gradwire.torch._frontends.masters.undo import UndoDetector
 from gradwire.torch._packing import pack, views
 from gradwire.torch._session.joining import open_session
+from gradwire.torch._session.state_dict import NotPickled
 from gradwire.torch._session.user_group import UserGroup
 from gradwire.torch._stats import Counters, Reporting, Stats
 
@@ -27,7 +28,7 @@ _logger = logging.getLogger("gradwire.torch")
 _CONSEQUENCE = "the ranks' gossip states no longer match; resume from a checkpoint"
 
 
-class GossipOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
+class GossipOptimizer(Reporting, NotPickled, torch.optim.Optimizer):  # type: ignore[misc]
     """Decentralized training by CHOCO-SGD (Koloskova et al. 2019), in place of DDP.
 
     Each rank steps its own replica and sends compressed weight differences to its neighbors in a

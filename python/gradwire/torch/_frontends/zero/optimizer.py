@@ -6,7 +6,6 @@ Source: Rajbhandari et al. 2020, ZeRO, stage 1, which sends gradients and parame
 from __future__ import annotations
 
 import copy
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, cast
@@ -42,6 +41,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     _step_supports_amp_scaling = True  # a GradScaler then calls ``step`` on every rank
     _expected_scale: float | None = 1.0  # of clipped gradients; None once there was no GradScaler
     _uneven: UnevenInputs | None = None  # inside Join
+    _lossy_state: Any = None  # of a copy, until it connects
 
     def __init__(
         self,
@@ -109,6 +109,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         A parameter without a gradient on any rank is skipped; if only some ranks have one, the
         others count as zeros. ``.grad`` keeps this rank's own gradient. Under a GradScaler, all
         ranks skip the step and lower their scale if any of them overflows.
+        Raises ArgumentError on every rank if a gradient was changed after ``backward()``, as by
+        ``torch.nn.utils.clip_grad_norm_``, unless all ranks have multiplied it by the same factor.
         Raises a GradwireError on every rank when one fails; it says whether parameters changed.
         """
         # A GradScaler sets both, and deletes them only if this method returns.
@@ -220,8 +222,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
 
     def sharded_state_dict(self) -> dict[str, Any]:
         """Return this rank's shard, without communication; see ``merge_optimizer_states``."""
-        lossy = self._reducer and self._reducer.lossy
-        return self._shard.state_dict(self) | ({"lossy": lossy.save()} if lossy else {})
+        lossy = self._own_lossy_state()
+        return self._shard.state_dict(self) | ({"lossy": lossy} if lossy else {})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a whole state, also a plain optimizer's, or the shard that this rank has saved.
@@ -235,6 +237,8 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         if self._reducer is not None and self._reducer.lossy is not None:
             self._reducer.lossy.load(state_dict.get("lossy", []))
         self._shard.load(self, state_dict)
+        if self._reducer is None:
+            self._lossy_state = copy.deepcopy(state_dict.get("lossy"))
         self._consolidated = None
         for hook in _compat.optimizer_hooks(self, "load_state_dict_post"):
             hook(self)
@@ -248,10 +252,10 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         if self._group is not None:
             raise ArgumentError("a process group cannot be pickled; save state_dict() instead")
         if self._shard.world > 1 and not self._consolidated:
-            warnings.warn(
-                f"this pickle of a ShardedOptimizer holds only rank {self._shard.rank}'s shard; to "
-                "save the whole state, first call consolidate_state_dict() on every rank",
-                stacklevel=2,
+            raise ArgumentError(
+                f"a pickle of this ShardedOptimizer would hold only rank {self._shard.rank}'s "
+                "shard, and could not resume the job. First call consolidate_state_dict() on every "
+                "rank, with to=-1 if all ranks save; or save sharded_state_dict() on each"
             )
         return self._copied()
 
@@ -261,7 +265,16 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         )
 
     def _copied(self) -> dict[str, Any]:
-        return {**super().__getstate__(), **{name: getattr(self, name) for name in _COPIED}}
+        lossy = None if self._consolidated else self._own_lossy_state()
+        own = {name: getattr(self, name) for name in _COPIED}
+        return {**super().__getstate__(), **own, "_lossy_state": lossy}
+
+    def _own_lossy_state(self) -> Any:
+        if self._reducer is not None:
+            return self._reducer.lossy and self._reducer.lossy.save()
+        if isinstance(saved := self._lossy_state, list):  # of all ranks
+            return saved[self._shard.rank] if len(saved) == self._shard.world else None
+        return saved
 
     def _gather_state(self, to: int) -> State:
         reducer, own = self._connected(), self._shard.state_dict(self)
@@ -297,9 +310,10 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
             reducer.close()
             raise
         reducer.add(self._shard.owned, self._shard.optimizer)
-        if self._consolidated and reducer.lossy is not None:  # this is a copy
-            reducer.lossy.load(self._consolidated.get("lossy", []))
-        self._reducer = reducer
+        saved = (self._consolidated or {}).get("lossy") or self._lossy_state  # if this is a copy
+        if saved and reducer.lossy is not None:
+            reducer.lossy.load(saved)
+        self._reducer, self._lossy_state = reducer, None
         return reducer
 
     def _reshard(self) -> None:
@@ -325,6 +339,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         scaler = "no GradScaler" if found_inf is None else f"a GradScaler with scale {scale}"
         self._expected_scale = None if found_inf is None else 1.0
         reducer.reduce(["step()", scaler, *self._option_lines()], self._expected_scale and scale)
+        reducer.edits.forget()
         self._consolidated = None
         if found_inf is not None and reducer.unscale(scale, bool(found_inf)):
             reducer.discard()

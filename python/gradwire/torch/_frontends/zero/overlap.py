@@ -48,17 +48,17 @@ class EarlyReduction:
             if self._sent_hash is None:
                 self._gradients = self._bucket.gradients()
                 return True
-        return bool(self._sent_hash == _hash(self._bucket.pack(self._bucket.gradients())))
+        return bool(self._sent_hash == hash_of(self._bucket.pack(self._bucket.gradients())))
 
     def _pack(self) -> Any:
         with self._lock:
             packed, self._gradients = self._bucket.pack(self._gradients), []
             if self._is_early:
-                self._sent_hash = _hash(packed)
+                self._sent_hash = hash_of(packed)
         return packed
 
 
-def _hash(packed: torch.Tensor) -> int | torch.Tensor:
+def hash_of(packed: torch.Tensor) -> int | torch.Tensor:
     if packed.is_cpu:
         return _core.xxh3_64(packed.view(torch.uint8).numpy())
     words = packed.view(torch.int16 if packed.element_size() == 2 else torch.int32)
@@ -96,7 +96,7 @@ class EarlyReductions:
         """Tell whether there was no backward pass since ``reduce``."""
         return not self._versions
 
-    def is_edited(self) -> bool:
+    def _is_edited(self) -> bool:
         """Tell whether a gradient was modified in place after the backward pass."""
         return any(
             p.grad is not None and _compat.version_counter(p.grad) != version
@@ -105,7 +105,7 @@ class EarlyReductions:
 
     def numbers(self) -> list[int]:
         """What ``reduce`` needs the maximum over all ranks of."""
-        is_edited = self.is_edited() or any(p.grad is None for p in self._versions)
+        is_edited = self._is_edited() or any(p.grad is None for p in self._versions)
         ready_at = [self._ready_at[k] for k in range(len(self._buckets))]
         stale = [
             k in self._started and not self._started[k].is_current()

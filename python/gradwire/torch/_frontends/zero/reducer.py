@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import logging
 import math
-import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -18,8 +17,9 @@ from gradwire.torch._comm.latch import Latch
 from gradwire.torch._comm.threads import Thread
 from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.support import check_support
+from gradwire.torch._frontends.zero.edits import EditWatch
 from gradwire.torch._frontends.zero.lossy import LossyGradients
-from gradwire.torch._frontends.zero.overlap import EarlyReductions
+from gradwire.torch._frontends.zero.overlap import EarlyReductions, hash_of
 from gradwire.torch._frontends.zero.owned import Bucket, Owned, bucket_members
 from gradwire.torch._lossy.facts import fingerprint
 from gradwire.torch._session.dcp_bytes import for_dcp
@@ -69,7 +69,7 @@ class Reducer:
         self.lossy: LossyGradients | None = None
         self._used: set[int] = set()  # ids of the parameters with a gradient on some rank
         self._clipped: list[tuple[int, int] | None] | None = None  # of gradients already reduced
-        self._warns_of_edits = session.world > 1
+        self.edits = EditWatch(is_enabled=session.world > 1)
 
     def name_step(self, step: int) -> None:
         """Say which step errors name from now on."""
@@ -80,6 +80,7 @@ class Reducer:
         for one in owned:
             one.name = f"parameter {len(self._owned)}"
             self._owned.append(one)
+            self.edits.add(one.parameter)
         if self._session.options.spec.is_lossy:
             self.lossy = self.lossy or LossyGradients(self._session, self._owned)
             self.lossy.follow(optimizer)
@@ -89,6 +90,7 @@ class Reducer:
 
     def close(self) -> None:
         self._overlap.close()
+        self.edits.close()
         self._session.close()
         self.discard()
 
@@ -108,7 +110,8 @@ class Reducer:
             is_reduced = self._overlap.is_idle() and self._clipped is not None
             is_due = not is_reduced or self._clipped != self._checksums()
             used = [one.parameter.grad is not None for one in self._owned]
-            return self._session.maximum([*digests, is_due, *used, *self._overlap.numbers()])
+            numbers = [*self.edits.numbers(), *used, *self._overlap.numbers()]
+            return self._session.maximum([*digests, is_due, *numbers])
 
         largest, least, *joined = self._session.call(lines[0], combine)
         if largest != -least:
@@ -122,16 +125,10 @@ class Reducer:
 
         loss_scale: None without a GradScaler, and 1.0 after its ``unscale_``.
         """
-        if self._warns_of_edits and self._overlap.is_edited():
-            self._warns_of_edits = False
-            warnings.warn(
-                "gradients were modified after backward(), but with ShardedOptimizer .grad is this "
-                "rank's own gradient, not the mean. Scaling is unaffected; to clip, use "
-                "optimizer.clip_grad_norm_() or max_norm= instead of torch.nn.utils",
-                stacklevel=3,
-            )
         self._session.call(lines[0], lambda _: self._follow_parameters())
         is_due, *joined = self.agree(lines)
+        self._check_edits(self.edits.conflicts(joined))
+        del joined[: 2 * len(self._owned)]
         if is_due and self.lossy is not None and self._clipped is not None:
             self.lossy.lossy.discard(o.name for o in self._owned if o.run.grad is not None)
         if is_due:
@@ -142,6 +139,27 @@ class Reducer:
         if self.lossy is not None and loss_scale is None and self.lossy.lossy.has_overflowed:
             self.discard()
             raise ArgumentError("a gradient is not finite, so nothing was done")
+
+    def _check_edits(self, conflicts: list[int]) -> None:
+        """Raise unless these gradients are the same on all ranks, as DDP around the model has them.
+
+        They are then their own mean, and any edit is right.
+        """
+
+        def compare(_: Any) -> list[int]:
+            digests = (_digest(self._owned[k].parameter.grad) for k in conflicts)
+            return self._session.maximum([number for one in digests for number in one])
+
+        joined = self._session.call("comparing gradients", compare) if conflicts else []
+        for k, largest, least in zip(conflicts, joined[::2], joined[1::2], strict=True):
+            if largest != -least:
+                raise ArgumentError(
+                    f"the gradient of {self._owned[k].name} was changed after backward(), and not "
+                    "by the same factor on all ranks, so nothing was done. With ShardedOptimizer, "
+                    ".grad is this rank's own gradient and not the mean. Clip with max_norm= or "
+                    "optimizer.clip_grad_norm_() instead of torch.nn.utils, and make other changes "
+                    "in the loss or in a hook of the parameter"
+                )
 
     def _reduce(self, joined: list[int], loss_scale: float | None) -> None:
         if self.lossy is None:
@@ -197,6 +215,8 @@ class Reducer:
             if gradient is not None and factor != 1.0:
                 gradient.mul_(factor)
         self._clipped = self._checksums() if is_early else None
+        if is_early:
+            self.edits.accept()
         return norm
 
     def update(self, name: str, step: Callable[[], None]) -> None:
@@ -259,6 +279,12 @@ class Reducer:
     def _checksums(self) -> list[tuple[int, int] | None]:
         gradients = (one.parameter.grad for one in self._owned)
         return [None if gradient is None else _checksum(gradient) for gradient in gradients]
+
+
+def _digest(gradient: Any) -> list[int]:
+    if gradient is None:
+        return fingerprint("")
+    return fingerprint(str(int(hash_of(gradient.detach().to_dense().contiguous().view(-1)))))
 
 
 def _checksum(gradient: Any) -> tuple[int, int]:
