@@ -330,3 +330,29 @@ def lose_a_rank(rank, world):
 
 def test_a_dead_rank_is_an_error_on_all_others():
     successes(run_ranks(lose_a_rank, 4)[:3])
+
+
+def normalized(module):
+    module.append(nn.BatchNorm1d(ROWS // 2))
+    module.register_buffer("own", torch.full([2], dist.get_rank()), persistent=False)
+    module[-1].running_var.fill_(1 + dist.get_rank())
+    return module
+
+
+def check_buffers(rank, world):
+    run = Run(new_groups(backend="gloo"), wrap=normalized).attach()
+    (stage,) = run.module
+    assert stage[-1].running_var.tolist() == [1 + rank % 2] * (ROWS // 2)
+    run.step(0)
+    found = stage[-1].running_mean.tolist()
+    assert any(found)
+    assert stage.own.tolist() == [rank] * 2
+    stage.register_buffer("uneven", torch.zeros(1 + run.replicas.rank()))
+    with pytest.raises(gradwire.GradwireError, match="replicas differ in buffer"):
+        run.step(1)
+    return found
+
+
+def test_replicas_take_the_first_ones_buffers():
+    found = successes(run_ranks(check_buffers, 4))
+    assert found[:2] == found[2:]

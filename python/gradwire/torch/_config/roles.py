@@ -85,3 +85,11 @@ def _heads(modules: list[Any]) -> list[Any]:
     linears = [module for module in modules if isinstance(module, nn.Linear)]
     tied = [linear for linear in linears if id(linear.weight) in tables]
     return tied or linears[-1:]
+
+
+def persistent_buffers(module: nn.Module) -> dict[str, Any]:
+    """Return the dense buffers that a checkpoint holds. Modules may replace them at any time."""
+    buffers = dict(module.named_buffers())
+    saved = module.state_dict(keep_vars=True) if buffers else {}
+    ids = set(map(id, saved.values()))
+    return {plain_name(n): b for n, b in buffers.items() if id(b) in ids and not b.is_sparse}

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm import unequal_steps
 from gradwire.torch._config.options import Arguments
+from gradwire.torch._frontends.pipeline.buffers import broadcast_buffers
 from gradwire.torch._frontends.pipeline.grid import Grid
 from gradwire.torch._frontends.pipeline.plan import Plan, local
 from gradwire.torch._frontends.pipeline.replicas import Replicas
@@ -25,7 +26,7 @@ class Gradients:
     def __init__(
         self, plan: Plan, grid: Grid, replicate_group: Any, connections: int | None
     ) -> None:
-        self._plan, self._grid = plan, grid
+        self._plan, self._grid, self._replicate_group = plan, grid, replicate_group
         self._parameters = {**plan.averaged, **plan.tied}
         self.replicas: Replicas | None = None
         self.embedding: Session | None = None
@@ -48,6 +49,7 @@ class Gradients:
             for tensor in map(local, self._plan.parameters.values()):
                 dist.broadcast(values := tensor.contiguous(), group=replicate_group, group_src=0)
                 tensor.copy_(values)
+            broadcast_buffers(self._plan.buffers(), replicate_group)
         if self.embedding is not None:
             copies = [local(parameter) for parameter in self._plan.tied.values()]
             self.embedding.broadcast("the tied parameter", copies[:1])
@@ -88,6 +90,8 @@ class Gradients:
         with self._summing_tied(gradients):
             if self.replicas is not None:
                 self.replicas.average(gradients)
+        if self._grid.replica_count > 1:
+            broadcast_buffers(self._plan.buffers(), self._replicate_group)
         for name in self._unused_everywhere(unused, step):
             parameter = self._parameters[name]
             if not (parameter.requires_grad and gradients[name].any()):  # else it has a residual

@@ -9,7 +9,7 @@ from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._config.options import Arguments, check_arguments
-from gradwire.torch._config.roles import plain_name
+from gradwire.torch._config.roles import persistent_buffers, plain_name
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.pipeline.grid import Grid
 from gradwire.torch._frontends.pipeline.links import Links
@@ -47,6 +47,13 @@ class Plan:
         self.slots = {name: number for number, name in enumerate(names, 1)}
         self.slots |= {name: 0 for found in facts.values() for name in found.tied}
 
+    def buffers(self) -> dict[str, Any]:
+        return {
+            f"stage{index}.{name}": buffer
+            for index, module in self._modules.items()
+            for name, buffer in persistent_buffers(module).items()
+        }
+
     def _read(self, schedule: Any, spec: str, tied: Any, replicas: int) -> _Facts:
         check_support(spec, "pipeline")
         self.settings = _core.Optimus.parse(spec)
@@ -56,6 +63,7 @@ class Plan:
             _check_stage(stage, replicas)
             for name, parameter in stage.submod.named_parameters():
                 names.setdefault(parameter, f"stage{stage.stage_index}.{plain_name(name)}")
+        self._modules = {stage.stage_index: stage.submod for stage in stages}
         given = tied if isinstance(tied, list | tuple) else [tied]
         copies = {id(parameter) for parameter in given if parameter is not None}
         self.parameters = {name: parameter for parameter, name in names.items()}

@@ -18,6 +18,7 @@ from gradwire.torch._frontends.pipeline.links import Links, epilogues
 from gradwire.torch._frontends.pipeline.plan import Plan
 from gradwire.torch._session.checkpoint import restart
 from gradwire.torch._session.first_rank import warn_of_lost_residuals
+from gradwire.torch._session.state_dict import NotPickled
 from gradwire.torch._stats import Stats
 
 _FIRST_KEY = "rank0"
@@ -39,7 +40,7 @@ def attach_pipeline(
     schedule: a schedule of ``torch.distributed.pipelining``, with stages on the CPU.
     spec: "optimus", optionally with parameters, as in "optimus(matrix_rank=8,epilogue=false)".
     replicate_group: the ranks that hold the same stages. They take their first rank's parameters
-    and average their gradients, so the stages need no DDP.
+    and, after each step, its buffers. They average their gradients, so the stages need no DDP.
     tied: this rank's copy of a parameter that several stages share, or a list if it has several.
     All copies take the earliest stage's values and get the sum of their gradients.
     connections: as for ``hook``, between replicas and between copies of tied parameters.
@@ -67,7 +68,7 @@ def attach_pipeline(
     return state
 
 
-class PipelineState:
+class PipelineState(NotPickled):
     """One rank's residuals, warm starts and statistics; ``attach_pipeline`` creates it."""
 
     def __init__(self, schedule: Any, plan: Plan, grid: Grid, gradients: Gradients) -> None:
