@@ -19,6 +19,7 @@ from gradwire.torch._comm import unequal_steps
 from gradwire.torch._compat import values_of
 from gradwire.torch._config.rules import WITH_SPEC
 from gradwire.torch._frontends.diloco.fragment import Fragment
+from gradwire.torch._frontends.diloco.replacements import Replacement
 from gradwire.torch._frontends.diloco.rounds import Rounds
 from gradwire.torch._frontends.masters.copies import assign
 from gradwire.torch._loop.reducer import LossyReducer
@@ -66,6 +67,8 @@ def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
         "in_flight": flying.index if flying else None,
         "means": dict(flying.gradients) if flying else {},
         "sent": dict(flying.sent) if flying else {},
+        "replaced": {n: tuple(one) for f in rounds.fragments for n, one in f.replaced.items()},
+        "just_replaced": rounds.replacements.find(rounds.weights),
         "residuals": [_save_residuals(fragment) for fragment in rounds.fragments],
         "stats": counters.state_dict(),
     }
@@ -120,7 +123,14 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
     copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
     for name, tensors in copies.items():
         assign(tensors, state["global"][name])
+    rounds.replacements.mark(state.get("just_replaced") if residuals else None)
+    replaced = state.get("replaced", {}) if residuals else {}
     for k, fragment in enumerate(rounds.fragments):
+        fragment.replaced = {
+            name: Replacement(change, values.to("cpu", copy=True))
+            for name, (change, values) in replaced.items()
+            if name in fragment.parameters
+        }
         fragment.step = state["round_steps"][k]
         fragment.lossy = residuals[k] if residuals else fragment.error_feedback()
     rounds.in_flight = None if state["in_flight"] is None else rounds.fragments[state["in_flight"]]

@@ -9,6 +9,7 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch._compat import values_of
 from gradwire.torch._config.names import Names
+from gradwire.torch._frontends.diloco.replacements import Change, Replacement, shared_names
 from gradwire.torch._frontends.diloco.sites import Sites
 from gradwire.torch._frontends.masters.copies import Copies, assign
 from gradwire.torch._layout import BucketTensor, Layout, dtype_name
@@ -37,6 +38,10 @@ class Fragment:
         self.weights = {name: _host_like(values_of(p)) for name, p in parameters.items()}
         self.gradients: dict[str, Any] = {}  #: this site's outer gradients, then their means
         self.sent: dict[str, Any] = {}  #: the local weights when an overlapped round began
+        #: Local weights as the script has replaced them, since the last round began.
+        self.replaced: dict[str, Replacement] = {}
+        self._starts: dict[str, Replacement] = {}  # the same for the round that has begun
+        self._ends: dict[str, Any] = {}  # the local weights of those when it began
         self._names, self._sites = names.where(parameters.__contains__), sites
         self._buckets: dict[Layout, Any] = {}
         for dtype in (torch.float32, torch.float64):
@@ -71,10 +76,13 @@ class Fragment:
 
     def begin(self, step: int, copies: dict[str, Copies], *, overlaps: bool) -> None:
         self.step, self.sent = step, {}
+        self._starts, self.replaced = self.replaced, {}
         for name, gradient in self.gradients.items():
             local = copies[name][0].to("cpu", copy=overlaps)
             if overlaps:
                 self.sent[name] = local
+            if name in self._starts:
+                self._ends[name] = local
             # A 16-bit parameter started from the rounded global weight; that is no progress.
             torch.sub(self.weights[name].to(local.dtype).to(gradient.dtype), local, out=gradient)
 
@@ -84,9 +92,17 @@ class Fragment:
             for name, gradient in self.gradients.items():
                 if not gradient.sum().isfinite():
                     raise ArgumentError(f"{where}: parameter {name!r} is not finite")
-            self._sites.agree([where], self.weights.values())
+            if self._sites.agree([where], self.weights.values(), flag=bool(self._starts)):
+                self._adopt_replaced_weights()
+            self._starts, self._ends = {}, {}
             self._sites.average(self._buckets, self.lossy)
         self.has_failed = False
+
+    def _adopt_replaced_weights(self) -> None:
+        """Measure the outer gradient from the weights to which all sites have jumped."""
+        for name in shared_names(self._sites, self.gradients, self._starts):
+            self.weights[name].copy_(self._starts[name].values)
+            torch.sub(self.weights[name], self._ends[name], out=self.gradients[name])
 
     def finish(self, outer_optimizer: Any, copies: dict[str, Copies]) -> None:
         """Step the global weights and continue from them, plus the progress since ``begin``."""
@@ -95,6 +111,8 @@ class Fragment:
         outer_optimizer.step()
         for name, weight in self.weights.items():
             weight.grad = None
+            if name in self.replaced and self.replaced[name].change == Change.LOADED:
+                continue  # It was loaded during the round, whose result is that of other weights.
             if name in self.sent:
                 progress = self.gradients[name].copy_(copies[name][0]).sub_(self.sent[name])
                 assign(copies[name], progress.add_(weight))

@@ -20,12 +20,13 @@ from gradwire.torch._frontends.diloco.replica import Replica
 from gradwire.torch._frontends.diloco.rounds import Rounds, Schedule
 from gradwire.torch._frontends.diloco.sites import Sites
 from gradwire.torch._session.joining import join
+from gradwire.torch._session.state_dict import NotPickled
 from gradwire.torch._stats import Counters, Reporting, Stats
 
 _wrapped: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
+class DiLoCo(Reporting, NotPickled, torch.optim.Optimizer):  # type: ignore[misc]
     """Training across slow links by DiLoCo (Douillard et al. 2023, 2025).
 
     Each site takes local steps. Every ``sync_every`` steps the sites average their outer gradients
@@ -125,7 +126,8 @@ class DiLoCo(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def sync(self) -> None:
         """Synchronize all outstanding steps, so that all sites have bit-identical models.
 
-        All ranks call it after the same step. Training may continue.
+        All ranks call it after the same step. Training may continue. Weights that all sites have
+        just loaded stay as they are. Raises ArgumentError, changing nothing, if they differ.
         """
         self._rounds.sync()
 

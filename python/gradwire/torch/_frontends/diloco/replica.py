@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -11,7 +12,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.ddp import group_of
-from gradwire.torch._config.roles import describe, plain_name
+from gradwire.torch._config.roles import describe, persistent_buffers, plain_name
 
 
 class Replica:
@@ -42,11 +43,15 @@ class Replica:
             module.reshard()
 
     def buffers(self) -> dict[str, Any]:
-        """The persistent buffers; looked up each time, because modules may replace them."""
-        buffers = dict(self._module.named_buffers())
-        saved = self._module.state_dict(keep_vars=True) if buffers else {}
-        ids = set(map(id, saved.values()))
-        return {plain_name(n): b for n, b in buffers.items() if id(b) in ids and not b.is_sparse}
+        return persistent_buffers(self._module)
+
+    def owners(self) -> Iterator[tuple[torch.nn.Module, list[str]]]:
+        """The modules that take hooks, with the names of their own trained parameters."""
+        names = {id(p): name for name, p in self.trained.items()}
+        for module in self._module.modules():
+            own = [names[id(p)] for p in module.parameters(recurse=False) if id(p) in names]
+            if own and not isinstance(module, torch.jit.ScriptModule):
+                yield module, own
 
     def site(self) -> int:
         """The lowest global rank among those that train this replica together."""

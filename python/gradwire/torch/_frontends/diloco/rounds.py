@@ -12,6 +12,12 @@ from gradwire.errors import ArgumentError
 from gradwire.torch._comm.threads import Worker
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.diloco.fragment import Fragment, partition
+from gradwire.torch._frontends.diloco.replacements import (
+    Change,
+    Replacement,
+    Replacements,
+    shared_names,
+)
 from gradwire.torch._frontends.diloco.replica import Replica, lines_of
 from gradwire.torch._frontends.diloco.sites import Sites
 from gradwire.torch._frontends.masters.copies import Copies, assign, copies_of
@@ -58,6 +64,7 @@ class Rounds:
         self.fragments = [Fragment(k, part, names, sites) for k, part in enumerate(parts)]
         weights = {name: w for f in self.fragments for name, w in f.weights.items()}
         self.weights = {name: weights[name] for name in replica.trained}
+        self.replacements = Replacements(replica)
         self.restart()
         self.outer = make_outer(list(self.weights.values()))
         if not isinstance(self.outer, torch.optim.Optimizer):
@@ -75,8 +82,9 @@ class Rounds:
             assign(tensors, tensors[-1])
         self.step, self.in_flight = 0, None
         for fragment in self.fragments:
-            fragment.step, fragment.lossy = 0, fragment.error_feedback()
+            fragment.step, fragment.lossy, fragment.replaced = 0, fragment.error_feedback(), {}
             fragment.adopt_local_weights()
+        self.replacements.mark()
 
     def copies(self) -> dict[str, Copies]:
         """The local weights: each trained parameter with the inner optimizer's masters of it."""
@@ -87,6 +95,7 @@ class Rounds:
             self.sites.check()
         self.replica.check_unchanged(self._inner)
         self._adopt_loaded_weights()
+        self._note_replaced_weights()
         self._undo.before_step()
 
     def after_step(self) -> None:
@@ -98,13 +107,21 @@ class Rounds:
             self._finish()
         if due:
             self._begin(due, "a round", overlaps=delay > 0)
+        self.replacements.mark()
 
     def sync(self) -> None:
+        kept = self._agree_on_replaced_weights()
         self._finish()
         self._adopt_loaded_weights()
         for fragment in self.fragments:
-            if fragment.step < self.step or self._was_edited(fragment):
+            own = {name: kept[name] for name in fragment.parameters if name in kept}
+            self._start_from(fragment, own)
+            if len(own) == len(fragment.parameters):
+                fragment.step = self.step
+            elif fragment.step < self.step or self._was_edited(fragment):
                 self._begin(fragment, "sync()", overlaps=False)
+                self._start_from(fragment, own)  # Momentum or a residual has moved them.
+        self.replacements.mark()
         with self.sites.guard("sync()"):
             self._undo.check()
             self.sites.agree([f"the end of sync() after step {self.step}"], self.weights.values())
@@ -127,6 +144,7 @@ class Rounds:
     def close(self) -> None:
         self.wait()
         self._worker.close()
+        self.replacements.close()
         self.sites.close()
 
     def _adopt_loaded_weights(self) -> None:
@@ -135,10 +153,51 @@ class Rounds:
             for fragment in self.fragments:
                 fragment.adopt_local_weights()
 
+    def _note_replaced_weights(self) -> None:
+        """Keep them for the next round, since the ranks do not communicate before it.
+
+        A loop may edit its weights after every step, so only the first edit of a round is kept.
+        """
+        unedited = [n for f in self.fragments for n in f.parameters if n not in f.replaced]
+        if not self.step or not (found := self.replacements.find(unedited, may_wait=False)):
+            return
+        copies = self.copies()
+        for fragment in self.fragments:
+            for name in found.keys() & fragment.parameters.keys():
+                if name not in fragment.replaced or found[name] >= fragment.replaced[name].change:
+                    values = copies[name][0].to("cpu", copy=True)
+                    fragment.replaced[name] = Replacement(found[name], values)
+
+    def _agree_on_replaced_weights(self) -> dict[str, Any]:
+        """Return the weights that all sites have replaced alike since the last step."""
+        self.wait()
+        with self.sites.guard("sync()"):
+            found = self.replacements.find(self.weights) if self.step else {}
+            if not self.sites.agree([f"sync() after step {self.step}"], flag=any(found.values())):
+                return {}
+            least = Change.EDITED if any(found.values()) else Change.SAME  # A sample can miss some.
+            own = {
+                name: Replacement(max(found.get(name, least), least), copies[0])
+                for name, copies in self.copies().items()
+            }
+            try:
+                names = shared_names(self.sites, own, own)
+                return {name: own[name].values.to("cpu", copy=True) for name in names}
+            except ArgumentError as error:  # Nothing has changed, so it need not be final.
+                refusal = error
+        raise ArgumentError(f"sync(): {refusal}")
+
+    def _start_from(self, fragment: Fragment, weights: dict[str, Any]) -> None:
+        """Make these the global and the local weights."""
+        copies = self.copies() if weights else {}
+        for name, values in weights.items():
+            fragment.replaced.pop(name, None)
+            fragment.weights[name].copy_(values)
+            assign(copies[name], values)
+
     def _was_edited(self, fragment: Fragment) -> bool:
         """Tell whether the sites differ although no step has followed the fragment's round."""
         with self.sites.guard("sync()"):
-            self.sites.agree([f"sync() after step {self.step}"])
             return self.sites.differ(fragment.parameters.values())
 
     def _begin(self, fragment: Fragment, what: str, *, overlaps: bool) -> None:

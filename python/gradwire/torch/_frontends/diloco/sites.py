@@ -47,6 +47,7 @@ class Sites:
         self.compare, self.all_true = peers.compare, peers.all_true
         self._all = Session(options, peers, counters, is_private=True)
         self._all.set_error_hint("DiLoCo was not created")
+        self.maximum = self._all.maximum
         self._leaders: Session | None = None  # None unless this rank is one
         self._leader_peers = peers
         self._copies: Peers | None = None  # the ranks of this site with this shard, if several
@@ -125,10 +126,13 @@ class Sites:
 
     # --- operations, inside guard -----------------------------------------------------------------
 
-    def agree(self, lines: list[str], weights: Iterable[Any] = ()) -> None:
-        """Raise unless all ranks give the same lines, and all sites the same global weights."""
+    def agree(self, lines: list[str], weights: Iterable[Any] = (), *, flag: bool = False) -> bool:
+        """Raise unless all ranks give the same lines, and all sites the same global weights.
+
+        Returns whether any rank has set the flag.
+        """
         numbers = fingerprint("\n".join(lines)) + self._slots("".join(map(_digest, weights)))
-        lines_differ, *shards_differ = self._differences(numbers)
+        is_flagged, lines_differ, *shards_differ = self._differences([int(flag), 0, *numbers])
         if lines_differ:
             self._peers.agree(lines)
         if any(shards_differ):
@@ -136,10 +140,18 @@ class Sites:
                 "the sites' global weights differ; all need the same checkpoint, outer optimizer, "
                 "outer learning rate and PyTorch version"
             )
+        return is_flagged
 
     def differ(self, tensors: Iterable[Any]) -> bool:
         """Tell all ranks whether two with the same shard have different values."""
         return any(self._differences(self._slots("".join(map(_digest, tensors)))))
+
+    def which_differ(self, tensors: list[Any]) -> list[bool]:
+        """The same for each tensor. None stands for one that this rank lacks."""
+        texts = ["" if tensor is None else _digest(tensor) for tensor in tensors]
+        differences = self._differences([n for text in texts for n in self._slots(text)])
+        count = self._shard_count
+        return [any(differences[k : k + count]) for k in range(0, len(differences), count)]
 
     def broadcast(self, tensors: list[Any]) -> None:
         """Copy the first site's tensors to all. Those that are equal already are not sent."""

@@ -1,0 +1,227 @@
+"""Weights that a script loads in mid-run, under the front ends that keep a copy of the weights."""
+
+import copy
+import io
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from gradwire import ArgumentError, GradwireError
+from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, _compat
+from ranks import run_ranks, successes
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+PLAIN_OUTER = partial(torch.optim.SGD, lr=2)
+SCHEDULES = [{}, {"fragments": 2, "delay": 2}, {"spec": "topk(dense_below=0)"}]
+
+
+def network(seed=0, dtype=torch.float32):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(16, 16), nn.Linear(16, 16)).to(dtype)
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+def diloco(model, **options):
+    return model, DiLoCo(model, sgd(model), 4, **options)
+
+
+def train(model, optimizer, *steps):
+    for step in range(*steps):
+        torch.manual_seed(100 * step + dist.get_rank())
+        x = torch.randn(8, 16).to(next(model.parameters()).dtype)
+        optimizer.zero_grad()
+        (model(x) - x).square().mean().backward()
+        optimizer.step()
+
+
+def flat(model):
+    return torch.cat([_compat.values_of(p).flatten() for p in model.parameters()])
+
+
+def load(model, source):
+    model.load_state_dict(source.state_dict())
+
+
+def write(model, source):
+    for p, values in zip(model.parameters(), source.parameters(), strict=True):
+        p.data.copy_(values)
+
+
+def saved(optimizer):
+    torch.save(optimizer.state_dict(), file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()))
+
+
+def check_sync(rank, world):
+    for options in SCHEDULES:
+        for dtype in (torch.float32, torch.bfloat16):
+            model, optimizer = diloco(network(0, dtype), **options)
+            for k, (steps, replace) in enumerate([(7, load), (1, load), (4, write), (3, write)]):
+                train(model, optimizer, steps)
+                replace(model, best := network(k + 1, dtype))
+                for _ in range(2):
+                    optimizer.sync()
+                    assert torch.equal(flat(model), flat(best)), (options, dtype, k)
+
+
+def check_one_layer(rank, world):
+    model, optimizer = diloco(network())
+    twin = diloco(network())
+    for pair in ((model, optimizer), twin):
+        train(*pair, 7)
+    load(model[1], best := network(1)[1])
+    optimizer.sync()
+    twin[1].sync()
+    assert torch.equal(flat(model[1]), flat(best))
+    assert torch.equal(flat(model[0]), flat(twin[0][0]))
+
+
+@pytest.mark.parametrize("check", [check_sync, check_one_layer])
+def test_sync_keeps_weights_that_all_sites_have_loaded(check):
+    successes(run_ranks(check, 2))
+
+
+def check_training_on(rank, world):
+    """The round after a load is the first round of a run that starts from the loaded weights."""
+    for replace in (load, write):
+        for step in (4, 6):
+            model, optimizer = diloco(network(), outer_optimizer=PLAIN_OUTER)
+            train(model, optimizer, step)
+            replace(model, network(1))
+            train(model, optimizer, step, 8)
+            fresh = diloco(network(1), outer_optimizer=PLAIN_OUTER)
+            train(*fresh, step, 8)
+            fresh[1].sync()
+            assert torch.equal(flat(model), flat(fresh[0]))
+
+    model, optimizer = diloco(network(), fragments=2, delay=2, outer_optimizer=PLAIN_OUTER)
+    train(model, optimizer, 5)  # A round is in flight.
+    load(model, network(1))
+    optimizer.param_groups[0]["lr"] = 0
+    train(model, optimizer, 9)
+    assert torch.equal(flat(model), flat(network(1)))
+
+
+@pytest.mark.parametrize("world", [1, 2])
+def test_training_continues_from_loaded_weights(world):
+    successes(run_ranks(check_training_on, world))
+
+
+def check_resuming(rank, world):
+    for steps in (0, 1):
+        model, optimizer = diloco(network())
+        train(model, optimizer, 5)
+        load(model, network(1))
+        train(model, optimizer, steps)
+        resumed = diloco(network(2))
+        resumed[1].load_state_dict(saved(optimizer))
+        load(resumed[0], model)
+        optimizer.sync()
+        resumed[1].sync()
+        assert torch.equal(flat(resumed[0]), flat(model))
+
+
+def test_a_checkpoint_remembers_that_weights_were_loaded():
+    successes(run_ranks(check_resuming, 2))
+
+
+def check_different_weights(rank, world):
+    for sources in ([network(1), None], [network(1), network(2)]):
+        model, optimizer = diloco(network())
+        train(model, optimizer, 5)
+        if sources[rank]:
+            load(model, sources[rank])
+        before = flat(model)
+        with pytest.raises(ArgumentError, match="loaded different values"):
+            optimizer.sync()
+        assert torch.equal(flat(model), before)
+        load(model, network(3))
+        optimizer.sync()
+        assert torch.equal(flat(model), flat(network(3)))
+
+        if sources[rank]:
+            load(model, sources[rank])
+        with pytest.raises(GradwireError, match="loaded different values"):
+            train(model, optimizer, 4)
+
+
+def test_weights_that_only_some_sites_have_loaded_are_an_error_on_all():
+    successes(run_ranks(check_different_weights, 2))
+
+
+def check_evaluation(rank, world):
+    (model, optimizer), twin = diloco(network()), diloco(network())
+    for step in range(10):
+        train(model, optimizer, step, step + 1)
+        if rank == 0 or step % 2:
+            own = copy.deepcopy(model)
+            load(model, network(1))
+            load(model, own)
+    train(*twin, 10)
+    optimizer.sync()
+    twin[1].sync()
+    assert torch.equal(flat(model), flat(twin[0]))
+
+
+def test_weights_that_are_swapped_in_and_out_again_change_nothing():
+    successes(run_ranks(check_evaluation, 2))
+
+
+def check_sites(rank, world):
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.device_mesh.init_device_mesh("cpu", (2, 2), mesh_dim_names=("across", "site"))
+    replicate = partial(DistributedDataParallel, process_group=mesh.get_group("site"))
+    for wrap in (replicate, partial(fully_shard, mesh=mesh["site"])):
+        model, optimizer = diloco(wrap(network()))
+        best = wrap(network(1))
+        train(model, optimizer, 5)
+        if rank < 2:
+            load(model, best)
+        with pytest.raises(ArgumentError, match="loaded different values"):
+            optimizer.sync()
+        load(model, best)
+        optimizer.sync()
+        assert torch.equal(flat(model), flat(best))
+
+        train(model, optimizer, 1)
+        load(model, best)
+        optimizer.param_groups[0]["lr"] = 0
+        optimizer.outer_optimizer.state.clear()
+        train(model, optimizer, 4)
+        assert torch.equal(flat(model), flat(best))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
+def test_sites_of_several_ranks_keep_loaded_weights():
+    successes(run_ranks(check_sites, 4))
+
+
+def check_other_front_ends(rank, world):
+    model = network(0, torch.bfloat16)
+    optimizer = ShardedOptimizer(torch.optim.SGD, model.parameters(), lr=0.1)
+    train(model, optimizer, 3)
+    load(model, best := network(1, torch.bfloat16))
+    optimizer.param_groups[0]["lr"] = 0
+    train(model, optimizer, 2)
+    assert torch.equal(flat(model), flat(best))
+
+    for steps in (0, 8):
+        optimizer = GossipOptimizer(sgd(model := network()))
+        train(model, optimizer, 3)
+        load(model, network(1))
+        optimizer.param_groups[0]["lr"] = 0
+        train(model, optimizer, steps)
+        optimizer.average()
+        # Rounds preserve the mean, but for rounding weights below 1/2 twice in each.
+        torch.testing.assert_close(flat(model), flat(network(1)), rtol=0, atol=steps * 2**-24)
+
+
+def test_gossip_and_the_sharded_optimizer_keep_loaded_weights():
+    successes(run_ranks(check_other_front_ends, 2))
