@@ -419,8 +419,11 @@ def optimizers(rank, world, device):
         for place, group in ((CPU, gloo), (device, None)):
             optimizer = make(model := Model(place), group)
             _, waits = train(model, optimizer)
-            # ShardedOptimizer has to ask whether gradients were edited after they were sent.
-            assert not [wait for wait in waits if "zero/overlap.py" not in wait.place], waits
+            if isinstance(optimizer, ShardedOptimizer):  # It must ask if gradients were edited.
+                asks = [wait for wait in waits if "_lossy/readback.py" in wait.place]
+                assert len(asks) <= STEPS
+                waits = [w for w in waits if w not in asks and "zero/overlap.py" not in w.place]
+            assert not waits
             results.append(train(model, optimizer)[0])
             optimizer.close()
         assert results[0] == results[1]

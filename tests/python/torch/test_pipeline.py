@@ -347,6 +347,7 @@ def check_buffers(rank, world):
     found = stage[-1].running_mean.tolist()
     assert any(found)
     assert stage.own.tolist() == [rank] * 2
+    dist.barrier()  # The failure must not reach a rank that is still in the first step.
     stage.register_buffer("uneven", torch.zeros(1 + run.replicas.rank()))
     with pytest.raises(gradwire.GradwireError, match="replicas differ in buffer"):
         run.step(1)

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from gradwire.torch import _compat
 from gradwire.torch._comm import finalizers
+from gradwire.torch._lossy.readback import Readback
 from gradwire.torch._sampling import Sampler
 
 Floats = NDArray[np.float64]
@@ -68,9 +69,9 @@ class EditWatch:
         """Return what ``conflicts`` needs the maximum over all ranks of."""
         bounds = np.tile([[0.0], [np.inf]], len(self._parameters))
         if now := self._read(self._before):
-            before = _on_host(self._before[k] for k in now)
+            rows = _on_host([*(self._before[k] for k in now), *now.values()])
             types = [torch.finfo(reading.dtype) for reading in now.values()]
-            bounds[:, list(now)] = _factor_bounds(before, _on_host(now.values()), types)
+            bounds[:, list(now)] = _factor_bounds(rows[: len(now)], rows[len(now) :], types)
         least, most = bounds.view(np.int64)  # which keeps the order of nonnegative floats
         return [*least.tolist(), *(-most).tolist()]
 
@@ -102,8 +103,9 @@ class EditWatch:
         return readings
 
 
-def _on_host(readings: Iterable[torch.Tensor]) -> Floats:
-    values: Floats = torch.stack(list(readings)).cpu().double().numpy()
+def _on_host(readings: list[torch.Tensor]) -> Floats:
+    found = Readback(dict(enumerate(readings))).tensors()
+    values: Floats = torch.stack([found[k] for k in range(len(readings))]).double().numpy()
     return values
 
 
