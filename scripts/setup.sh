@@ -77,7 +77,7 @@ for group in "$@"; do
     slurm) optional+=(slurmctld slurmd slurm-client) ;;
     docs) extras+=(docs) ;;
     fuzz) required+=(clang-16 libclang-rt-16-dev) ;;
-    arm) required+=(g++-aarch64-linux-gnu qemu-user-static) ;;
+    arm) required+=(dpkg-dev g++-aarch64-linux-gnu qemu-user-static) ;;
     # Debian's alternatives prefer Open MPI, so mpicxx and mpirun stay its own.
     mpich) required+=(libopenmpi-dev openmpi-bin libmpich-dev mpich) ;;
     gcc11) required+=(g++-11) ;;

@@ -23,7 +23,7 @@ fi
 tools=${GRADWIRE_CI_CACHE:-$PWD/build}/wheel-tools
 mkdir -p build "$tools"
 [ "$tools" -ef build/wheel-tools ] || { rm -rf build/wheel-tools && ln -s "$tools" build; }
-state=$(cksum <scripts/setup_wheel.sh)
+scripts=$PWD/scripts state=$(cksum <scripts/setup_wheel.sh)
 cd "$tools"
 exec 9>lock
 flock 9
@@ -55,28 +55,10 @@ install_later_python() { # NumPy needs libstdc++.
   create "$1" --platform $platform --no-pyc "python=$later_python" libstdcxx
 }
 
-# A private copy of apt's settings asks the same mirrors for source packages, and needs no root.
-install_sources() (
-  mkdir -p "$1"/work/{sources,lists/partial}
-  cd "$1/work"
-  for file in /etc/apt/sources.list /etc/apt/sources.list.d/*.{list,sources}; do
-    [ -r "$file" ] || continue
-    sed -E 's/^deb\s/deb-src /; s/^Types:.*/Types: deb-src/' "$file" >"sources/${file##*/}"
-  done
-  apt=(-o Dir::Etc::SourceList=/dev/null -o Dir::Etc::SourceParts="$PWD/sources"
-    -o Dir::State::Lists="$PWD/lists" -o Dir::Cache="$PWD" -o APT::Sandbox::User="$(id -un)")
-  apt-get -qq "${apt[@]}" update || true # Repositories of third parties often have no sources.
-  for pair in FMT:fmtlib XXHASH:xxhash NLOHMANN_JSON:nlohmann-json3 CLI11:cli11 ZSTD:libzstd \
-    ZLIB:zlib LIBZIP:libzip; do
-    package=${pair#*:}
-    for version in $(apt-cache "${apt[@]}" madison "$package" | cut -d'|' -f2 | sort -urV); do
-      apt-get -qq "${apt[@]}" --only-source source "$package=$version" &>log && break
-      echo "setup: warning: the mirror has no source of $package $version; trying an older one" >&2
-    done
-    mv "$package"-*/ "../${pair%:*}" || { cat log >&2 && exit 1; }
-  done
-  rm -rf "$1/work"
-)
+install_sources() {
+  "$scripts/debian_sources.sh" "$1" FMT:fmtlib XXHASH:xxhash NLOHMANN_JSON:nlohmann-json3 \
+    CLI11:cli11 ZSTD:libzstd ZLIB:zlib LIBZIP:libzip
+}
 
 once "$architecture" install_compiler
 once "python-$python" install_python

@@ -22,7 +22,7 @@ from testbed import ROOT
 from testbed.links import Link
 
 LAYOUTS = ("2x4", "2x4:cyclic", "3x4", "3x4:cyclic")
-LOSSLESS = {"default": "Default", "node": "`order = node`"}
+LOSSLESS = {"default": "Default", "rank": "`order = rank`"}
 LOSSY = {"dgc": "DGC", "dgc_group": "DGC with a group"}
 
 

@@ -155,9 +155,9 @@ class Contenders {
       }
       dgc_by_node_->reduce(data);
 #endif
-    } else if (name == "node") {
+    } else if (name == "rank") {
       gradwire::mpi::allreduce(MPI_IN_PLACE, data.data(), count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD,
-                               {.order = gradwire::SumOrder::node});
+                               {.order = gradwire::SumOrder::rank});
     } else if (name == "default") {
       gradwire::mpi::allreduce(MPI_IN_PLACE, data.data(), count, MPI_FLOAT, MPI_SUM,
                                MPI_COMM_WORLD);

@@ -76,7 +76,7 @@ torch::Tensor plain_mean(const torch::Tensor& own) {
   if (own.scalar_type() == torch::kHalf) dtype = gradwire::DType::f16;
   if (own.scalar_type() == torch::kBFloat16) dtype = gradwire::DType::bf16;
   gradwire::mpi::allreduce(MPI_IN_PLACE, mean.data_ptr(), count, dtype, MPI_SUM, MPI_COMM_WORLD,
-                           {.mean = true, .order = gradwire::SumOrder::node});
+                           {.mean = true});
   return torch::empty_like(own).copy_(mean);
 }
 

@@ -91,6 +91,12 @@ def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
     assert installed == public - left_out
 
 
+def test_the_manual_teaches_every_public_header() -> None:
+    table = (ROOT / "docs/reference/api.md").read_text().split("## Headers")[1].split("\n## ")[0]
+    public = {path.name for path in (ROOT / "include/gradwire").glob("*.h")}
+    assert {name for name in table.split("`") if name.endswith(".h")} == public
+
+
 # --- README.md -----------------------------------------------------------------------------------
 
 

@@ -9,7 +9,10 @@ import subprocess
 from pathlib import Path
 
 import cmake_testing
+import gradwire
+import numpy as np
 import pytest
+from pages import flags_of
 from skips import needs_program
 
 pytestmark = pytest.mark.slow
@@ -53,6 +56,18 @@ for word; do
   last=$word
 done
 cp "$(dirname "$0")/stub.o" "$object" && echo "$object:" >"$rules"
+"""
+READER = """
+#include <gradwire/compress.h>
+
+#include <fstream>
+#include <iostream>
+
+int main() {
+  std::ifstream file("frame");
+  const std::vector<std::uint8_t> frame{std::istreambuf_iterator<char>(file), {}};
+  std::cout << gradwire::decompress(frame).data.size();
+}
 """
 
 
@@ -103,6 +118,17 @@ def test_a_cmake_project_in_plain_c_links(prefix, tmp_path):
 
 def test_a_c_program_links_with_the_flags_of_pkg_config(prefix, tmp_path):
     check_pkg_config(prefix, tmp_path)
+
+
+def test_a_static_program_reads_a_frame_that_needs_zstd(prefix, tmp_path):
+    mask = np.tril(np.ones((1024, 1024), np.float32))
+    frame = gradwire.compress(mask)
+    assert b"\x28\xb5\x2f\xfd" in frame  # zstd's magic number
+    (tmp_path / "frame").write_bytes(frame)
+    (tmp_path / "app.cc").write_text(READER)
+    run("c++", "-std=c++20", "-static", "app.cc", *flags_of(prefix), "-o", "app", cwd=tmp_path)
+    (tmp_path / "libzstd.so.1").touch()  # This hides the system's.
+    assert run(tmp_path / "app", cwd=tmp_path, env={"LD_LIBRARY_PATH": "."}) == str(mask.nbytes)
 
 
 def test_a_parent_project_installs_gradwire_only_if_it_asks(prefix, tmp_path):

@@ -45,10 +45,10 @@ def test_nodes_whose_ranks_are_dealt_in_turn_send_as_one_rank_each(bench):
     options = ["--layouts=2x3:cyclic", "--link=1gbit"]
     rows = bench(*options, module="bench.mpi.layouts", marker="| 2 x 3, in turn |")
     buffers, speed_ups, times = ([float(cell) for cell in row[1:]] for row in rows)
-    *of_mpi, default, by_node, dgc, dgc_by_node = buffers
+    *of_mpi, default, by_rank, dgc, dgc_by_node = buffers
     # Two nodes swap one buffer. Level 0 leaves 0.84 of normal values, and headers add a little.
     assert 1 <= min(of_mpi) < 1.1
-    assert 0.8 < by_node < 0.9 < default
+    assert 0.8 < default < 0.9 < by_rank
     assert dgc_by_node < dgc
     assert speed_ups[1] == pytest.approx(min(times[: len(of_mpi)]) / times[-3], rel=0.05, abs=0.01)
 

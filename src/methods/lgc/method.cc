@@ -104,6 +104,7 @@ MethodPtr make_lgc(Spec& spec) {
   spec.describe("Values at a leader's top-k indices, coded by an autoencoder",
                 "biased, with error feedback; trains a network on the first steps",
                 "Abrahamyan et al. 2021 (LGC)");
+  spec.mark_experimental();
   spec.tune(
       "keep=0.004,min_count=128,min_coded=512,topk_below=4096,values=int4,warmup=300,"
       "momentum=optimizer,dense_below=0,dense_vectors=false",
