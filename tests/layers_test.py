@@ -85,6 +85,7 @@ FOR_BINDINGS = {
         "lgc/access",
         "non_finite",
         "resuming",
+        "row_slice",
         "saved_size",
         "shared_state",
         "tensor_state",

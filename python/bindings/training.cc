@@ -6,6 +6,7 @@
 #include <nanobind/stl/unique_ptr.h>
 
 #include "bindings.h"
+#include "methods/row_slice.h"
 #include "training/delay.h"
 #include "training/loop.h"
 #include "training/nodes.h"
@@ -165,6 +166,10 @@ void bind_training(nb::module_& module) {
                                  unsigned ranks, std::uint64_t least_sliced) {
     return training::choose_coders(sizes, can_slice, ranks, training::CoderOrder::last_first,
                                    least_sliced);
+  });
+  module.def("row_slice", [](std::uint64_t rows, unsigned index, unsigned slices) {
+    const lossy::RowSlice slice(rows, index, slices);
+    return std::pair(slice.first, slice.first + slice.count);
   });
   module.def("ring_bytes", [](const std::vector<std::uint32_t>& nodes, unsigned rank,
                               std::uint64_t size, unsigned phases) {

@@ -14,6 +14,7 @@
 #include "exchange/lossy/clipping.h"
 #include "exchange/lossy/local_group.h"
 #include "methods/locked_exchange.h"
+#include "methods/row_slice.h"
 #include "methods/state.h"
 
 namespace gradwire {
@@ -239,18 +240,18 @@ void LossyBucket::State::add_members(const std::vector<LossyTensor>& tensors,
     const std::uint64_t rows = is_sliced ? tensor.shape.front() : 1;
     const unsigned slices = is_sliced ? group.slices : 1;
     for (unsigned i = 0; i < slices && total > 0; ++i) {
-      const std::uint64_t own_rows = rows * (i + 1) / slices - rows * i / slices;
-      const std::uint64_t n = own_rows * (total / rows);
+      const lossy::RowSlice own(rows, i, slices);
+      const std::uint64_t n = own.count * (total / rows);
       BucketMember& member = members.emplace_back(BucketMember{
           .part = {.buffer = &buffers.emplace_back(dtype, n), .first = first, .n = n},
           .tensor = t,
-          .offset = rows * i / slices * (total / rows),
+          .offset = own.first * (total / rows),
           .lane = is_sliced ? i : lane,
           .is_slice = is_sliced,
       });
       first += n;
       if (is_sliced && !codes(member)) continue;
-      if (is_sliced) tensor.shape.front() = own_rows;
+      if (is_sliced) tensor.shape.front() = own.count;
       member.part.coder = &shared.coder(tensor);
       member.part.coder->set_slice({.first = member.offset, .total = total});
       if (!codes(member)) continue;

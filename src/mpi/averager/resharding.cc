@@ -5,6 +5,7 @@
 
 #include "base/fail.h"
 #include "exchange/protocol/topology.h"
+#include "methods/row_slice.h"
 #include "mpi/local_group.h"
 
 namespace gradwire::mpi {
@@ -17,12 +18,12 @@ constexpr std::array kElementArrays{
     LossyArray::mean_momentum,
 };
 
-/// The rows of a tensor that one rank of a node keeps. See LocalGroup::kSliced.
-struct RowSlice {
-  RowSlice(const LossyTensor& whole, unsigned index, unsigned slices) : tensor(whole) {
-    const std::uint64_t rows = whole.shape.front();
-    tensor.shape.front() = (rows * (index + 1) / slices) - (rows * index / slices);
-    first = rows * index / slices;
+/// What one rank of a node keeps of a sliced tensor.
+struct TensorSlice {
+  TensorSlice(const LossyTensor& whole, unsigned index, unsigned slices) : tensor(whole) {
+    const lossy::RowSlice rows(whole.shape.front(), index, slices);
+    tensor.shape.front() = rows.count;
+    first = rows.first;
     for (std::size_t axis = 1; axis < whole.shape.size(); ++axis) first *= whole.shape[axis];
   }
 
@@ -87,7 +88,7 @@ class OldJob {
           own.add_tensor(tensor);
           whole.copy_tensor(own, tensor.name);
         } else if (group.coders[t] == LocalGroup::kSliced && lane < group.slices) {
-          paste(own, RowSlice(tensor, lane, group.slices), whole);
+          paste(own, TensorSlice(tensor, lane, group.slices), whole);
         }
       }
     }
@@ -95,7 +96,7 @@ class OldJob {
   }
 
  private:
-  static void paste(LossyState& from, const RowSlice& slice, LossyState& whole) {
+  static void paste(LossyState& from, const TensorSlice& slice, LossyState& whole) {
     from.add_tensor(slice.tensor);
     for (const LossyArray kind : kElementArrays) {
       const std::span<const float> values = from.array(slice.tensor.name, kind);
@@ -129,7 +130,7 @@ Bytes own_part(Bytes of_node, std::string_view spec, const std::vector<LossyTens
       own.add_tensor(tensors[t]);
       own.copy_tensor(whole, name);
     } else if (group.coders[t] == LocalGroup::kSliced && lane < group.slices) {
-      const RowSlice slice(tensors[t], lane, group.slices);
+      const TensorSlice slice(tensors[t], lane, group.slices);
       own.add_tensor(slice.tensor);
       for (const LossyArray kind : kElementArrays) {
         const std::span<const float> values = whole.array(name, kind);

@@ -123,7 +123,7 @@ def coded_rows(shape: Shape, coder: int, slices: int, position: int) -> range:
     rows = shape[0] if shape else 1
     if coder != _core.SLICED or position >= slices:
         return range(rows if coder == position else 0)
-    return range(rows * position // slices, rows * (position + 1) // slices)
+    return range(*_core.row_slice(rows, position, slices))
 
 
 def _bits(steps: float) -> int:
