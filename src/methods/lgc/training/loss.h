@@ -2,6 +2,7 @@
 #pragma once
 
 #include "gradwire/lossy.h"
+#include "methods/lgc/sample.h"
 #include "methods/lgc/training/backpropagation.h"
 
 namespace gradwire::lossy {
