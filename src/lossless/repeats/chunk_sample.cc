@@ -66,9 +66,7 @@ ChunkSample::Block ChunkSample::classify(std::size_t block) const {
   return Block::other;
 }
 
-Bytes ChunkSample::draw(std::size_t bytes) const {
-  // Long runs show the values that recur within a row, and several runs show how rows differ.
-  const std::size_t runs = std::clamp<std::size_t>(bytes / 2048, 1, 8);
+Bytes ChunkSample::draw(std::size_t bytes, std::size_t runs) const {
   const std::size_t part = chunk_.size() / kBlockBytes / runs;
   Bytes sample;
   sample.reserve(bytes + kBlockBytes);

@@ -16,8 +16,8 @@ class ChunkSample {
 
   /// Returns a low estimate of the share of the nonzero data that repeats earlier data.
   double copied_share() const noexcept { return copied_share_; }
-  /// Returns about this many bytes, in a few runs of whole elements, or less if there are no more.
-  Bytes draw(std::size_t bytes) const;
+  /// Returns about this many bytes, in runs of whole elements, or less if there are no more.
+  Bytes draw(std::size_t bytes, std::size_t runs) const;
   /// Returns how many of the chunk's bytes the result of draw() stands for.
   double represented_bytes() const noexcept { return represented_bytes_; }
 

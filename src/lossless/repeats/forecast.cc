@@ -25,13 +25,40 @@ std::size_t min_sampled_bytes(DType dtype) noexcept {
 /// Even on the data that suits it least, zstd takes only about twice the size of the other
 /// pipelines. So with this share of copies it needs no sample.
 constexpr double kSureCopiedShare = 0.75;
+/// On dequantized weights that zstd does not shrink, samples promise up to a sixth.
+constexpr double kSureShare = 1.0 / 4;
+/// A chunk must really save half of what a tensor needs to be kept, since chunks differ.
+constexpr double kConfirmedShare = 1.0 / 200;
+/// With fewer chunks, trying one of them takes about as long as trying all.
+constexpr std::size_t kMinChunksToConfirm = 3;
+
+struct SampleSize {
+  std::size_t bytes, runs;
+  /// A whole chunk has more earlier values to match. On dequantized weights, short matches then
+  /// save about so many times as much again, up to an eighth of the size.
+  std::size_t unseen_matches;
+};
+
+/// Long runs show the values that recur within a row, and several runs show how rows differ.
+SampleSize sample_size_for(std::size_t affordable, DType dtype) noexcept {
+  constexpr std::size_t kMaxRuns = 8;
+  // Floats of 16 bits have so few values that a smaller sample shows them too.
+  constexpr std::size_t kMaxBytesOfHalves = std::size_t{16} << 10U;
+  const std::size_t bytes = std::clamp(affordable, kMinSampleBytes, kMaxSampleBytes);
+  const std::size_t runs = std::min(bytes / kMinSampleBytes, kMaxRuns);
+  if (!is_float(dtype) || element_size(dtype) > 2 || bytes < 2 * kMaxBytesOfHalves)
+    return {.bytes = bytes, .runs = runs, .unseen_matches = 1};
+  return {
+      .bytes = kMaxBytesOfHalves, .runs = runs * kMaxBytesOfHalves / bytes, .unseen_matches = 2};
+}
 
 /// These are the predictions for one chunk that has a hint.
 struct Trial {
   std::size_t chunk = 0;
   RepeatHint hint = RepeatHint::none;
   // NOLINTNEXTLINE(readability-redundant-member-init): designated initializers omit it.
-  Bytes sample{};  ///< This is empty if the copies have decided.
+  Bytes sample{};                  ///< This is empty if the copies have decided.
+  bool has_short_matches = false;  ///< They have made the sample smaller.
   double copied_share = 0;
   double scale = 0;        ///< This is the chunk's bytes per byte of the sample, without copies.
   double zstd_bytes = 0;   ///< This is known only with a sample.
@@ -80,22 +107,22 @@ class Forecast {
   bool try_zstd() {
     const std::size_t size = tensor_->header().bytes();
     const DType dtype = tensor_->header().dtype;
-    const std::size_t bytes =
-        std::clamp(size / kTrialShare / trials_.size(), kMinSampleBytes, kMaxSampleBytes);
+    const SampleSize sample_size = sample_size_for(size / kTrialShare / trials_.size(), dtype);
     std::vector<std::optional<ZstdEncoder>> encoders(workers());
     parallel_for(trials_.size(), threads_, [&](std::size_t i, std::size_t worker) {
       Trial& trial = trials_[i];
       const ChunkSample chunk(tensor_->chunk(trial.chunk), dtype, trial.hint);
       trial.copied_share = chunk.copied_share();
       if (trial.copied_share >= kSureCopiedShare || size < min_sampled_bytes(dtype)) return;
-      if (chunk.represented_bytes() > 0) trial.sample = chunk.draw(bytes);
+      if (chunk.represented_bytes() > 0)
+        trial.sample = chunk.draw(sample_size.bytes, sample_size.runs);
       if (trial.sample.empty()) return;
       if (!encoders[worker]) encoders[worker].emplace(options_.level);
       Bytes frame;
       const std::size_t by_short_matches = encoders[worker]->encode(trial.sample, frame);
-      // A whole chunk has more earlier values to match. On dequantized weights, that about doubles
-      // what short matches save, up to an eighth of the size.
-      const std::size_t expected = frame.size() - std::min(by_short_matches, frame.size() / 8);
+      const std::size_t unseen = sample_size.unseen_matches * by_short_matches;
+      const std::size_t expected = frame.size() - std::min(unseen, frame.size() / 8);
+      trial.has_short_matches = by_short_matches > 0;
       trial.scale = chunk.represented_bytes() / static_cast<double>(trial.sample.size());
       trial.zstd_bytes = trial.scale * static_cast<double>(expected);
     });
@@ -130,24 +157,42 @@ class Forecast {
 
   /// The other pipelines do better on the whole tensor, whose scales and signs they predict.
   bool compare_with(const UsualChunks& usual) {
-    const frame::TensorHeader& header = tensor_->header();
     for (Trial& trial : trials_) {
-      const std::size_t begin = trial.chunk * header.chunk_elements;
-      const std::size_t end = begin + header.chunk_size(trial.chunk);
-      double bytes = 0;
-      for (std::size_t c = begin / usual.elements; c * usual.elements < end; ++c) {
-        const std::size_t first = c * usual.elements;
-        const std::size_t last = std::min<std::size_t>(first + usual.elements, header.elements);
-        const std::size_t shared = std::min(last, end) - std::max(first, begin);
-        bytes += static_cast<double>(usual.length(c) * shared) / static_cast<double>(last - first);
-      }
-      trial.usual_bytes = std::min(trial.usual_bytes, bytes);
+      trial.usual_bytes = std::min(trial.usual_bytes, bytes_in(usual, trial.chunk));
       if (!may_be_promising()) return false;
     }
     return is_promising();
   }
 
+  /// A sample cannot tell whether short matches lie only within rows, as with a scale per row, or
+  /// all over a chunk. So a modest promise is put to the test on the most promising chunk.
+  bool confirm(const UsualChunks& usual) const {
+    const Trial& best = *std::ranges::max_element(trials_, {}, &Trial::saving);
+    if (tensor_->count() < kMinChunksToConfirm || !best.has_short_matches) return true;
+    const double usual_bytes = bytes_in(usual, best.chunk);
+    const double promised = 1 - best.zstd_bytes / usual_bytes;
+    if (promised < kPromisedShare || promised >= kSureShare) return true;
+    const std::size_t size =
+        ZstdEncoder(options_.level).size_with_short_matches(tensor_->chunk(best.chunk));
+    return static_cast<double>(size) <= (1 - kConfirmedShare) * usual_bytes;
+  }
+
  private:
+  /// Returns what the other pipelines take for the elements of one of zstd's chunks.
+  double bytes_in(const UsualChunks& usual, std::size_t chunk) const {
+    const frame::TensorHeader& header = tensor_->header();
+    const std::size_t begin = chunk * header.chunk_elements;
+    const std::size_t end = begin + header.chunk_size(chunk);
+    double bytes = 0;
+    for (std::size_t c = begin / usual.elements; c * usual.elements < end; ++c) {
+      const std::size_t first = c * usual.elements;
+      const std::size_t last = std::min<std::size_t>(first + usual.elements, header.elements);
+      const std::size_t shared = std::min(last, end) - std::max(first, begin);
+      bytes += static_cast<double>(usual.length(c) * shared) / static_cast<double>(last - first);
+    }
+    return bytes;
+  }
+
   std::size_t workers() const noexcept {
     return std::min(trials_.size(), static_cast<std::size_t>(threads_));
   }
@@ -185,9 +230,10 @@ bool promises_saving(const ChunkedTensor& tensor, const CompressOptions& options
   Forecast forecast(tensor, options);
   if (!forecast.probe(usual.pipeline == frame::Pipeline::hybrid_huffman)) return false;
   if (!forecast.try_zstd()) return false;
-  // The cheaper comparison comes first.
-  return usual.is_encoded ? forecast.compare_with(usual) && forecast.compare_with_samples()
-                          : forecast.compare_with_samples() && forecast.compare_with(usual);
+  // The comparison with the other pipelines is free if they have run, and otherwise the dearest.
+  if (usual.is_encoded && !forecast.compare_with(usual)) return false;
+  if (!forecast.compare_with_samples() || !forecast.confirm(usual)) return false;
+  return usual.is_encoded || forecast.compare_with(usual);
 }
 
 }  // namespace gradwire::lossless

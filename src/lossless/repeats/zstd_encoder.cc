@@ -3,6 +3,11 @@
 #include <new>
 
 namespace gradwire::lossless {
+namespace {
+
+constexpr int kShortMatch = 4;
+
+}  // namespace
 
 ZstdEncoder::ZstdEncoder(int level)
     : context_(ZSTD_createCCtx(), ZSTD_freeCCtx), thorough_level_(level >= 3 ? 5 : 3) {
@@ -16,9 +21,13 @@ std::size_t ZstdEncoder::encode(ByteSpan data, Bytes& frame) {
   const ByteSpan quick = compress(data, 1, kDefaultMinMatch);
   frame.assign(quick.begin(), quick.end());
   if (frame.size() <= data.size() / 32) return 0;
-  const ByteSpan thorough = compress(data, thorough_level_, 4);
+  const ByteSpan thorough = compress(data, thorough_level_, kShortMatch);
   if (thorough.size() < frame.size()) frame.assign(thorough.begin(), thorough.end());
   return quick.size() - frame.size();
+}
+
+std::size_t ZstdEncoder::size_with_short_matches(ByteSpan data) {
+  return compress(data, thorough_level_, kShortMatch).size();
 }
 
 ByteSpan ZstdEncoder::compress(ByteSpan data, int level, int min_match) {

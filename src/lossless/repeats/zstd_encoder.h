@@ -17,6 +17,8 @@ class ZstdEncoder {
   /// Replaces the content of `frame`.
   /// Returns how many bytes the pass for short matches has saved.
   std::size_t encode(ByteSpan data, Bytes& frame);
+  /// Runs that pass alone, and returns the size of its frame.
+  std::size_t size_with_short_matches(ByteSpan data);
 
  private:
   /// The result is valid until the next call.
