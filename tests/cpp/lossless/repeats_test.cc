@@ -1,3 +1,6 @@
+#include <bit>
+#include <random>
+
 #include "gradwire/frame.h"
 #include "lossless/plan_cache.h"
 #include "lossless/repeats/forecast.h"
@@ -8,6 +11,24 @@
 
 namespace gradwire::testing {
 namespace {
+
+/// Returns bf16 weights that were rounded to four significant bits with a scale per row, as in fp8.
+Owned widened_from_fp8(std::size_t rows, std::size_t columns) {
+  std::mt19937_64 random(rows);
+  const auto uniform = [&] { return static_cast<float>(random() >> 40U) * 0x1p-24F; };
+  std::vector<std::uint16_t> words;
+  for (std::size_t r = 0; r < rows; ++r) {
+    const float scale = 1 + uniform();
+    for (std::size_t j = 0; j < columns; ++j) {
+      const float weight = (uniform() + uniform() + uniform() + uniform() - 2) / scale;
+      const auto fp8 = (std::bit_cast<std::uint32_t>(weight) + 0x80000U) & 0xFFF00000U;
+      const auto widened = std::bit_cast<std::uint32_t>(std::bit_cast<float>(fp8) * scale);
+      words.push_back(static_cast<std::uint16_t>((widened + 0x8000U) >> 16U));
+    }
+  }
+  const ByteSpan bytes = bytes_of(words);
+  return {.dtype = DType::bf16, .shape = {rows, columns}, .data = {bytes.begin(), bytes.end()}};
+}
 
 class RepeatsTest : public ::testing::Test {
  protected:
@@ -26,6 +47,18 @@ class RepeatsTest : public ::testing::Test {
     return {static_cast<double>(bytes) / static_cast<double>(tensor.data.size()), pipeline};
   }
 };
+
+/// Values recur only within a row, so short rows repeat too little, although a sample promises
+/// more.
+TEST_F(RepeatsTest, WeightsWidenedFromFp8GoThroughZstdOnlyIfThatSaves) {
+  for (const std::size_t columns : {1024, 1536}) {
+    const auto [work, pipeline] = work_of_zstd(widened_from_fp8(8192, columns));
+    EXPECT_EQ(pipeline, "scaled") << columns;
+    // Two passes read a sample of 1/64, and one reads a chunk of 384 KiB out of 16 MiB or more.
+    EXPECT_LE(work, 2.0 / 64 + 3.0 / 128) << columns;
+  }
+  EXPECT_EQ(work_of_zstd(widened_from_fp8(256, 8192)).second, "repeats");
+}
 
 TEST_F(RepeatsTest, DecodesInPiecesAndAcrossChunks) {
   const Owned tensor = mixed();
