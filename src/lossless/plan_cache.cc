@@ -55,15 +55,14 @@ bool refit_grid(const TensorView& tensor, Zeros zeros, Survey& survey, Plan& pla
     p.has_zero = !plan.map_zeros;
     const std::uint64_t shortest_line = std::min(p.columns, plan.header.elements / p.columns);
     if (zeros == Zeros::automatic && p.columns > 1 && survey.zeros >= shortest_line)
-      find_dead_lines<Word>(tensor, p.columns, 1, plan.grid);
+      find_dead_lines<Word>(tensor, p.columns, survey, 1, plan.grid);
   }
   if (p.sign_mode == SignMode::rank_one) {
     if (!fit_signs<Word>(tensor, p.columns, survey.zeros, 1, plan.grid)) return false;
     plan.signs = write_signs(plan.grid);
   }
   if (!p.has_scales) return true;
-  if (survey.means.rows.empty())
-    survey.means = fit_scales<Word>(tensor, plan.header, p.columns, survey.zeros, plan.grid, 1);
+  balance_scales<Word>(tensor, p.columns, 1, survey);
   quantise_scales(survey.means, p.halved ? kHalfOctave : kQuarterOctave, plan.grid);
   plan.scales = write_scales(plan.grid);
   return true;

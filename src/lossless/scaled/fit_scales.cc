@@ -1,4 +1,5 @@
-// Scales of rows and columns of a tensor with zeros: what is not zero is balanced in a few sweeps.
+// Scales of rows and columns of a tensor with zeros: what is not zero is balanced in a second
+// sweep.
 
 #include <algorithm>
 #include <utility>
@@ -20,10 +21,13 @@ std::int32_t rounded_shift(std::int64_t value, unsigned shift) noexcept {
 template <typename Word>
 class SparseFit {
  public:
-  SparseFit(const TensorView& tensor, std::uint64_t columns, const predict::Grid& dead, int threads)
-      : tensor_(tensor), dead_(dead), threads_(threads), column_means_(columns) {
-    means.rows.assign(static_cast<std::size_t>(row_count(tensor, columns)), 0);
-    means.columns.assign(static_cast<std::size_t>(columns), 0);
+  /// It goes on from the survey's means.
+  SparseFit(const TensorView& tensor, std::uint64_t columns, Survey& survey, int threads)
+      : means(survey.means),
+        tensor_(tensor),
+        dead_(survey.dead),
+        threads_(threads),
+        column_means_(means.columns.begin(), means.columns.end()) {
     for (int part = 0; part < std::max(threads, 1); ++part) parts_.emplace_back(tensor, columns);
   }
 
@@ -41,16 +45,15 @@ class SparseFit {
       means.columns[j] = mean(total, count);
       column_means_[j] = static_cast<Lane>(means.columns[j]);
     }
-    has_counts_ = true;
   }
 
-  ScaleMeans means;
+  ScaleMeans& means;
 
  private:
   static constexpr std::size_t kFlushRows = 16384;  ///< as many fit in 32 bits
 
   /// Except in f64, a logarithm has at most 12 bits. Each sweep can widen the range of the means by
-  /// as much, so the differences of three sweeps fit 16 bits.
+  /// as much, so the differences of two sweeps fit 16 bits.
   using Lane = std::conditional_t<sizeof(Word) == 8, std::int32_t, std::int16_t>;
 
   /// What some of the rows add to the means of columns.
@@ -114,7 +117,6 @@ class SparseFit {
     for (std::size_t j = 0; j < n; ++j)
       part.sums[j] +=
           static_cast<Lane>(static_cast<Lane>(part.logs[j] - row_mean) * part.is_nonzero[j]);
-    if (has_counts_) return;
     for (std::size_t j = 0; j < n; ++j) part.counts[j] += part.is_nonzero[j];
   }
 
@@ -122,21 +124,24 @@ class SparseFit {
   const predict::Grid& dead_;
   int threads_;
   std::vector<Lane> column_means_;
-  bool has_counts_ = false;  ///< Every sweep counts the same elements in each column.
   std::vector<Part> parts_;
 };
 
 }  // namespace
 
 template <typename Word>
-ScaleMeans fit_scales(const TensorView& tensor, const frame::TensorHeader& header,
-                      std::uint64_t columns, std::uint64_t zeros, const predict::Grid& dead,
-                      int threads) {
-  constexpr std::uint64_t kFew = 16;  // a tensor with fewer is all but balanced after one sweep
-  const bool few = scattered_zeros(dead, header, zeros) <= (header.elements - zeros) / kFew;
-  SparseFit<Word> fit(tensor, columns, dead, threads);
-  for (int k = 0; k < (few ? 1 : 3); ++k) fit.sweep();
-  return std::move(fit.means);
+void balance_scales(const TensorView& tensor, std::uint64_t columns, int threads, Survey& survey) {
+  constexpr std::uint64_t kFew = 16;  // a tensor with fewer is all but balanced by its survey
+  if (std::exchange(survey.is_balanced, true)) return;
+  if (survey.means.rows.empty()) {
+    Survey matrix = survey_matrix<Word>(tensor, columns, threads);
+    survey.means = std::move(matrix.means);
+    survey.dead = std::move(matrix.dead);
+  }
+  const std::uint64_t rows = survey.means.rows.size();
+  const std::uint64_t nonzero = rows * columns - survey.zeros;
+  if (scattered_zeros(survey.dead, rows, columns, survey.zeros) <= nonzero / kFew) return;
+  SparseFit<Word>(tensor, columns, survey, threads).sweep();
 }
 
 void quantise_scales(const ScaleMeans& means, unsigned units_log2, predict::Grid& grid) {
@@ -151,9 +156,8 @@ void quantise_scales(const ScaleMeans& means, unsigned units_log2, predict::Grid
   quantise(means.columns, grid.column_scales);
 }
 
-#define GRADWIRE_FIT_SCALES(Word)                                                     \
-  template ScaleMeans fit_scales<Word>(const TensorView&, const frame::TensorHeader&, \
-                                       std::uint64_t, std::uint64_t, const predict::Grid&, int);
+#define GRADWIRE_FIT_SCALES(Word) \
+  template void balance_scales<Word>(const TensorView&, std::uint64_t, int, Survey&);
 GRADWIRE_FIT_SCALES(std::uint16_t)
 GRADWIRE_FIT_SCALES(std::uint32_t)
 GRADWIRE_FIT_SCALES(std::uint64_t)

@@ -1,6 +1,6 @@
 // Signs as a product of a sign a row and a sign a column: the rank-one part of a gradient matrix
-// (error x input) decides many of them. Alternating majority votes on a sample of rows give the
-// columns' signs; one pass over the tensor then gives every row's.
+// (error x input) decides many of them. Alternating majority votes on a sample of live rows give
+// the columns' signs; one pass over the tensor then gives every row's.
 
 #include <algorithm>
 #include <utility>
@@ -14,6 +14,8 @@ namespace {
 
 constexpr std::size_t kSampleRows = 64;
 constexpr int kRounds = 2;
+/// Predicted signs are slower to code, so they must promise a bit for so many values.
+constexpr std::uint64_t kValuesPerSavedBit = 128;
 constexpr std::size_t kVotedColumns = 8192;  ///< votes of a block fit in 16 bits
 
 /// Words whose sign bits vote; zeros do not, if there are any.
@@ -104,13 +106,20 @@ template <typename Word, bool kHasZeros>
 bool fit(const TensorView& tensor, std::size_t columns, std::uint64_t zeros, int threads,
          predict::Grid& grid) {
   const std::size_t rows = tensor.data.size() / sizeof(Word) / columns;
-  const std::size_t sampled = std::min(rows, kSampleRows);
+  std::vector<std::uint64_t> live_rows;
+  live_rows.reserve(rows);
+  for (std::size_t r = 0; r < rows; ++r)
+    if (!grid.is_dead_row(r)) live_rows.push_back(r);
+  const std::size_t sampled = std::min(live_rows.size(), kSampleRows);
+  if (sampled == 0) return false;
   std::vector<std::uint64_t> sample(sampled);
-  for (std::size_t k = 0; k < sampled; ++k) sample[k] = k * rows / sampled;
+  for (std::size_t k = 0; k < sampled; ++k) sample[k] = live_rows[k * live_rows.size() / sampled];
   SignVotes<Word, kHasZeros> votes(tensor, columns);
   const std::uint64_t live = rows * columns - zeros;
-  const auto pays = [&](std::int64_t agreeing) {
-    return live > 0 && may_pay(agreeing, sampled * live / rows, live, rows + columns);
+  const auto pays = [&](std::int64_t agreeing, std::uint64_t more_bits = 0) {
+    const std::uint64_t lines = live_rows.size() + columns;
+    return live > 0 &&
+           may_pay(agreeing, sampled * live / live_rows.size(), live, lines + more_bits);
   };
   const auto alternate_from = [&](std::uint64_t start) {
     return simd::dispatch([&] { return votes.alternate(sample, start); });
@@ -119,6 +128,15 @@ bool fit(const TensorView& tensor, std::size_t columns, std::uint64_t zeros, int
   if (!pays(total)) return false;
   std::vector<Word> signs = votes.signs();
   if (alternate_from(sample[sampled / 2]) <= total) votes.set_signs(std::move(signs));
+  if (live_rows.size() >= 2 * sampled) {
+    // Signs that are fitted to noise agree with their sample too, but with no other rows.
+    std::int64_t unseen = 0;
+    for (std::size_t k = 0; k < sampled; ++k) {
+      const std::uint64_t r = live_rows[k * live_rows.size() / sampled + 1];
+      unseen += std::abs(simd::dispatch([&] { return votes.agreement(r); }));
+    }
+    if (!pays(unseen, live / kValuesPerSavedBit)) return false;
+  }
   grid.column_signs.assign(votes.signs().begin(), votes.signs().end());
   grid.row_signs.resize(rows);
   parallel_parts(rows, threads, [&](std::size_t first, std::size_t last, std::size_t) {

@@ -129,9 +129,10 @@ class ScaledPlanner {
     if (survey_.zeros == 0 || options_.zeros == Zeros::none) return consider(base, 0);
     predict::Grid dead;
     if (options_.zeros == Zeros::automatic && base.header.scaled.columns > 1) {
-      find_dead_lines<Word>(tensor_, base.header.scaled.columns, threads_, dead);
+      find_dead_lines<Word>(tensor_, base.header.scaled.columns, survey_, threads_, dead);
     }
-    const std::uint64_t scattered = scattered_zeros(dead, best_.header, survey_.zeros);
+    const std::uint64_t scattered =
+        scattered_zeros(dead, base.header.elements / columns_, columns_, survey_.zeros);
     if (options_.zeros == Zeros::automatic && scattered <= base.header.elements / kFewZeros) {
       Plan plan = base;
       plan.grid = dead;
@@ -199,10 +200,8 @@ class ScaledPlanner {
       plan.header.scaled.low_count =
           std::min(plan.header.scaled.low_count, plan.header.scaled.rest_bits());
     }
-    ScaleMeans& means = survey_.means;
-    if (means.rows.empty())
-      means = fit_scales<Word>(tensor_, best_.header, columns_, survey_.zeros, dead, threads_);
-    quantise_scales(means, units, plan.grid);
+    balance_scales<Word>(tensor_, columns_, threads_, survey_);
+    quantise_scales(survey_.means, units, plan.grid);
     plan.scales = write_scales(plan.grid);
     const std::size_t side = write_dead(dead).size() + plan.scales.size();
     if (step_log2 == 0) scaled_ = plan;

@@ -22,7 +22,9 @@ bool is_live(const std::vector<std::uint8_t>& dead, std::size_t i) noexcept {
 template <typename T>
 std::vector<std::int32_t> live_values(const std::vector<T>& values,
                                       const std::vector<std::uint8_t>& dead) {
+  if (dead.empty()) return {values.begin(), values.end()};
   std::vector<std::int32_t> live;
+  live.reserve(values.size());
   for (std::size_t i = 0; i < values.size(); ++i) {
     if (is_live(dead, i)) live.push_back(values[i]);
   }

@@ -19,7 +19,11 @@ struct ScaleMeans {
 struct Survey {
   std::uint64_t zeros = 0;
   unsigned fraction_bits = 0;  ///< that any element uses
-  ScaleMeans means;            ///< by survey_matrix, where no element is zero
+  /// Only survey_matrix finds these: the means of the nonzero elements of each row, those of each
+  /// column less their rows', and the dead lines.
+  ScaleMeans means;
+  predict::Grid dead;
+  bool is_balanced = false;  ///< balance_scales has run.
 };
 
 template <typename Word>
@@ -28,20 +32,20 @@ Survey survey_tensor(const TensorView& tensor, int threads);
 template <typename Word>
 Survey survey_matrix(const TensorView& tensor, std::uint64_t columns, int threads);
 
-/// Flags rows and columns without a non-zero element, where that pays.
+/// Flags rows and columns without a non-zero element, where that pays. It reads the tensor only if
+/// the survey has not found them.
 template <typename Word>
-void find_dead_lines(const TensorView& tensor, std::uint64_t columns, int threads,
-                     predict::Grid& grid);
+void find_dead_lines(const TensorView& tensor, std::uint64_t columns, const Survey& survey,
+                     int threads, predict::Grid& grid);
 
 /// How many of the tensor's zeros lie in no dead line.
-std::uint64_t scattered_zeros(const predict::Grid& dead, const frame::TensorHeader& header,
+std::uint64_t scattered_zeros(const predict::Grid& dead, std::uint64_t rows, std::uint64_t columns,
                               std::uint64_t zeros);
 
-/// Means of the elements that are not zero. `dead` has the tensor's dead lines, if they are known.
+/// Completes the survey's means. Scattered zeros make those of rows and columns depend on each
+/// other, which takes another pass if there are many.
 template <typename Word>
-ScaleMeans fit_scales(const TensorView& tensor, const frame::TensorHeader& header,
-                      std::uint64_t columns, std::uint64_t zeros, const predict::Grid& dead,
-                      int threads);
+void balance_scales(const TensorView& tensor, std::uint64_t columns, int threads, Survey& survey);
 inline constexpr unsigned kHalfOctave = 3;  ///< in sixteenths, as a power of two
 inline constexpr unsigned kQuarterOctave = 2;
 /// The means in steps of 2^units_log2 sixteenths.

@@ -46,7 +46,6 @@ TEST(Survey, CountsZerosWhereverTheyStand) {
       const Survey matrix = survey_matrix<std::uint16_t>(view_of(words, shape), kColumns, threads);
       EXPECT_EQ(matrix.zeros, zeros.size()) << "first at " << zeros[0] << ", threads " << threads;
       EXPECT_EQ(matrix.fraction_bits, 5u);
-      EXPECT_TRUE(matrix.means.rows.empty()) << "they would count zeros";
       const Survey tensor = survey_tensor<std::uint16_t>(view_of(words, shape), threads);
       EXPECT_EQ(tensor.zeros, zeros.size());
       EXPECT_EQ(tensor.fraction_bits, 5u);
@@ -92,10 +91,15 @@ TEST(Survey, FindsDeadLinesWhereverTheirLastElementStands) {
       }
     }
     const std::vector<std::uint16_t> words = some_words(zeros);
-    predict::Grid grid;
-    find_dead_lines<std::uint16_t>(view_of(words, shape), kColumns, spared % 2 == 0 ? 1 : 3, grid);
-    ASSERT_EQ(grid.row_dead, row_dead) << spared;
-    ASSERT_EQ(grid.column_dead, column_dead) << spared;
+    const TensorView tensor = view_of(words, shape);
+    const int threads = spared % 2 == 0 ? 1 : 3;
+    for (const Survey& survey : {survey_tensor<std::uint16_t>(tensor, threads),
+                                 survey_matrix<std::uint16_t>(tensor, kColumns, threads)}) {
+      predict::Grid grid;
+      find_dead_lines<std::uint16_t>(tensor, kColumns, survey, threads, grid);
+      ASSERT_EQ(grid.row_dead, row_dead) << spared;
+      ASSERT_EQ(grid.column_dead, column_dead) << spared;
+    }
   }
 }
 
@@ -120,17 +124,43 @@ TEST(Survey, ScalesBesideZerosAreThoseOfAPlainLoop) {
         means[a] = mean(sum, count);
       }
     };
-    for (int sweep = 0; sweep < 3; ++sweep) {
+    const int threads = 1 + turn % 3;
+    Survey survey = survey_matrix<std::uint16_t>(view_of(words, shape), kColumns, threads);
+    for (int sweep = 0; sweep < 2; ++sweep) {
       balance(expected.rows, kColumns, expected.columns, 1);
       balance(expected.columns, 1, expected.rows, kColumns);
+      ASSERT_EQ(survey.means.rows, expected.rows) << sweep;
+      ASSERT_EQ(survey.means.columns, expected.columns) << sweep;
+      balance_scales<std::uint16_t>(view_of(words, shape), kColumns, threads, survey);
     }
-    frame::TensorHeader header;
-    header.elements = words.size();
-    const auto zeros = static_cast<std::uint64_t>(std::ranges::count(words, 0));
-    const ScaleMeans means =
-        fit_scales<std::uint16_t>(view_of(words, shape), header, kColumns, zeros, {}, 1 + turn % 3);
-    ASSERT_EQ(means.rows, expected.rows);
-    ASSERT_EQ(means.columns, expected.columns);
+  }
+}
+
+TEST(Survey, RandomSignsAreNotPredicted) {
+  const std::vector<std::uint64_t> shape{512, 512};
+  std::mt19937_64 random(7);
+  std::vector<std::uint16_t> words(shape[0] * shape[1]);
+  for (std::uint16_t& word : words) word = static_cast<std::uint16_t>(random() | 1U);
+  predict::Grid grid;
+  EXPECT_FALSE(fit_signs<std::uint16_t>(view_of(words, shape), shape[1], 0, 1, grid));
+}
+
+TEST(Survey, SignsAreFittedOnTheFewLiveRowsOfAnEmbedding) {
+  const std::vector<std::uint64_t> shape{1024, 64};
+  std::vector<std::uint16_t> words(shape[0] * shape[1]);
+  predict::Grid grid;
+  grid.row_dead.assign(shape[0], 1);
+  const auto sign_at = [](std::size_t r, std::size_t j) { return (r / 32 + j / 3) % 2; };
+  for (std::size_t r = 5; r < shape[0]; r += 32) {
+    grid.row_dead[r] = 0;
+    for (std::size_t j = 0; j < shape[1]; ++j)
+      words[r * shape[1] + j] = static_cast<std::uint16_t>(sign_at(r, j) << 15U | 0x3F80U);
+  }
+  const auto zeros = static_cast<std::uint64_t>(std::ranges::count(words, 0));
+  ASSERT_TRUE(fit_signs<std::uint16_t>(view_of(words, shape), shape[1], zeros, 1, grid));
+  for (std::size_t r = 5; r < shape[0]; r += 32) {
+    for (std::size_t j = 0; j < shape[1]; ++j)
+      ASSERT_EQ(grid.row_signs[r] != grid.column_signs[j], sign_at(r, j) == 1) << r << ", " << j;
   }
 }
 
