@@ -5,6 +5,7 @@
 
 #include "base/simd/count_in_turn.h"
 #include "base/simd/simd.h"
+#include "lossless/chunk/pair_sample.h"
 
 namespace gradwire::lossless {
 namespace {
@@ -13,6 +14,9 @@ namespace {
 constexpr std::size_t kManySymbols = 2048;
 
 constexpr std::size_t kNeighbours = 512;  ///< neighbours that are counted, or not, together
+
+/// A code from the sample of so many symbols is under 0.01 bits per symbol longer than the best.
+constexpr std::size_t kMinSampledSymbols = 32768;
 
 using Table = std::array<std::uint32_t, 256>;
 
@@ -86,6 +90,18 @@ void Histograms::add_pairs(std::span<const std::uint8_t> symbols) noexcept {
   if (i == symbols.size()) return;
   ++pairs[symbols[i]];
   ++counts[symbols[i]];
+}
+
+void Histograms::estimate_pairs(std::span<const std::uint8_t> symbols) noexcept {
+  if (symbols.size() < kMinSampledSymbols) return add_pairs(symbols);
+  const std::size_t whole = symbols.size() / kPairSampleStride * kPairSampleStride;
+  const PairCounts counts = sample_pairs(symbols.first(whole));
+  for (std::size_t pair = 0; pair < counts.size(); ++pair) {
+    pairs[pair] += counts[pair];
+    single[0][pair & 15] += counts[pair];
+    single[0][pair >> 4] += counts[pair];
+  }
+  add_pairs(symbols.subspan(whole));
 }
 
 unsigned Histograms::shift() const noexcept {

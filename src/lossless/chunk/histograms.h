@@ -28,6 +28,8 @@ struct Histograms {
   /// Counts more symbols of sequence 0, all below 16, and their pairs. The partner of an odd last
   /// symbol stands for none.
   void add_pairs(std::span<const std::uint8_t> symbols) noexcept;
+  /// Does the same from a sample, if there are many. Exactly the pairs that occur get a count.
+  void estimate_pairs(std::span<const std::uint8_t> symbols) noexcept;
   /// Bits by which all counts are shifted right so that each has 32: 0 below 2^32 elements.
   unsigned shift() const noexcept;
   /// Multiplies all counts: what a share of the elements stands for.

@@ -140,7 +140,8 @@ class ScaledEncoder final : public ChunkEncoder {
 
  private:
   static constexpr bool kInPlanes = sizeof(Record) == 1;
-  static constexpr std::size_t kPlanes = kInPlanes ? sizeof(Word) - 1 : 1;  ///< at most
+  static constexpr std::size_t kPlanes =
+      kInPlanes ? std::tuple_size_v<predict::RecordPlanes<Word>> : 1;  ///< at most
 
   const ScaledParameters& parameters() const noexcept { return plan_->header.scaled; }
   bool has_second() const noexcept { return frame::has_second_sequence(plan_->header); }
@@ -180,7 +181,9 @@ class ScaledEncoder final : public ChunkEncoder {
   }
 
   void count_symbols(ByteSpan symbols, std::size_t part, Histograms& histograms) const {
-    alphabet() <= 16 ? histograms.add_pairs(symbols) : histograms.add(0, symbols, part);
+    if (alphabet() > 16) return histograms.add(0, symbols, part);
+    plan_->header.chunk_count() > 1 ? histograms.estimate_pairs(symbols)
+                                    : histograms.add_pairs(symbols);
   }
 
   /// Counts the sequences that have a symbol for each record.
@@ -245,24 +248,19 @@ class ScaledEncoder final : public ChunkEncoder {
       words = others;
       n = scratch.coded.count();
     }
+    words = words_to_code({words, n}, scratch);
     Symbolised<Record> chunk = predict_symbols({words, n}, first, plan_->group_of(c), scratch);
     const bool has_gaps =
         !drops_words && locate_zeros(ByteSpan(chunk.symbols, n), zero_symbol(), first, scratch);
+    if (parameters().counted) pack_counted({words, n}, scratch);
     drop_zeros(has_gaps, chunk, scratch);
-    if (parameters().counted) scratch.raw.resize(pack_counted(chunk, scratch));
     if (parameters().joint) join_counts(scratch, chunk);
     return chunk;
   }
 
-  /// Interleaves the symbols with the counts in scratch.second; zeros, which have none there, get
-  /// 0.
+  /// Interleaves the symbols with the counts in scratch.second.
   void join_counts(Scratch& scratch, Symbolised<Record>& chunk) const {
     const std::uint8_t* counts = scratch.second.data();
-    if (chunk.record_count < chunk.coded) {
-      std::uint8_t* all = Scratch::sized(scratch.mask, chunk.coded);
-      spread(counts, mark_nonzero(chunk, scratch), std::uint8_t{0}, all);
-      counts = all;
-    }
     std::uint8_t* both = Scratch::sized(scratch.joint, 2 * chunk.coded);
     simd::dispatch([&] { alternate(chunk.symbols, counts, chunk.coded, both); });
     chunk.symbols = both;
@@ -317,31 +315,34 @@ class ScaledEncoder final : public ChunkEncoder {
     scratch.escapes.clear();
     const predict::ScaledRun run{float_format(tensor_->dtype), &parameters(), &plan_->grid,
                                  plan_->base_of(group),        first,         n};
-    const std::size_t escapes =
-        predict::apply_scaled(run, words_to_code(words, scratch), omits_zeros(), symbols,
-                              place_records(records, n), scratch.escapes);
+    const std::size_t escapes = predict::apply_scaled(run, words.data(), omits_zeros(), symbols,
+                                                      place_records(records, n), scratch.escapes);
     return {symbols, n, records, n, escapes};
   }
 
   /// Drops the records of all zeros, and with `has_gaps` the symbols that scratch.coded lacks.
+  /// Joint counts stay with their symbols.
   void drop_zeros(bool has_gaps, Symbolised<Record>& chunk, Scratch& scratch) const {
-    if (parameters().has_zero) {
+    if (parameters().has_zero && (!parameters().joint || has_factor())) {
       drop_records(mark_nonzero(chunk, scratch), chunk, scratch);
     } else if (has_gaps) {
       drop_records(scratch.coded, chunk, scratch);
     }
     if (!has_gaps) return;
     compact(chunk.symbols, scratch.coded, chunk.symbols);
+    if (parameters().joint) compact(scratch.second.data(), scratch.coded, scratch.second.data());
     chunk.coded = scratch.coded.count();
   }
 
   void drop_records(const Bitmap& nonzero, Symbolised<Record>& chunk, Scratch& scratch) const {
     if (nonzero.is_full()) return;
     chunk.record_count = nonzero.count();
+    if (has_second()) compact(scratch.second.data(), nonzero, scratch.second.data());
+    if (has_factor()) compact(scratch.corrections.data(), nonzero, scratch.corrections.data());
+    if (parameters().counted) return;
     const std::size_t planes = kInPlanes ? predict::record_planes(parameters()) : 1;
     for (std::size_t k = 0; k < planes; ++k)
       compact(chunk.records + k * nonzero.size(), nonzero, chunk.records + k * nonzero.count());
-    if (has_factor()) compact(scratch.corrections.data(), nonzero, scratch.corrections.data());
   }
 
   const Bitmap& mark_nonzero(const Symbolised<Record>& chunk, Scratch& scratch) const {
@@ -360,15 +361,20 @@ class ScaledEncoder final : public ChunkEncoder {
     }
   }
 
-  /// Fills scratch.second and scratch.raw; returns the raw bytes.
-  std::size_t pack_counted(const Symbolised<Record>& chunk, Scratch& scratch) const {
-    std::uint8_t* second = Scratch::sized(scratch.second, chunk.record_count + kCompactRoom);
-    scratch.raw.resize(chunk.record_count * sizeof(Record) + 64);
-    BitWriter bits(scratch.raw.data());
-    split::pack_counted(chunk.records, chunk.record_count,
-                        {parameters().rest_bits(), parameters().low_count},
-                        parameters().sign_mode == SignMode::raw, second, bits);
-    return bits.finish();
+  /// Fills scratch.second with a count for each word, and scratch.raw.
+  void pack_counted(std::span<const Word> words, Scratch& scratch) const {
+    if constexpr (sizeof(Word) <= 4) {
+      const ScaledParameters& p = parameters();
+      const split::CountedCut cut{
+          .shape = {.rest = p.rest_bits(), .lo = p.low_count},
+          .dropped = float_format(tensor_->dtype).fraction_bits - p.kept,
+          .has_sign = p.sign_mode == SignMode::raw,
+          .skips_zeros = p.has_zero || omits_zeros(),
+      };
+      std::uint8_t* counts = Scratch::sized(scratch.second, words.size() + kCompactRoom);
+      scratch.raw.resize(split::record_room(words.size(), p.record_bits()));
+      scratch.raw.resize(split::pack_counted(words, cut, counts, scratch.raw.data()));
+    }
   }
 
   std::vector<std::shared_ptr<const entropy::SequenceEncoder>> coders_;
@@ -378,7 +384,7 @@ class ScaledEncoder final : public ChunkEncoder {
 }  // namespace
 
 std::unique_ptr<ChunkEncoder> make_scaled_encoder(const TensorView& tensor, Plan& plan) {
-  const bool in_planes = predict::fills_octets(float_format(tensor.dtype), plan.header.scaled);
+  const bool in_planes = predict::encodes_in_planes(float_format(tensor.dtype), plan.header.scaled);
   return split::with_record(
       tensor.dtype, in_planes, [&](auto word, auto record) -> std::unique_ptr<ChunkEncoder> {
         return std::make_unique<ScaledEncoder<decltype(word), decltype(record)>>(tensor, plan);

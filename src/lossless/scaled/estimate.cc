@@ -2,6 +2,8 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
+#include <numeric>
 
 #include "base/counted.h"
 #include "base/simd/compact.h"
@@ -13,7 +15,6 @@
 #include "stages/entropy/integer_array.h"
 #include "stages/predict/conv/tap_symbols.h"
 #include "stages/predict/residuals.h"
-#include "stages/split/words.h"
 
 namespace gradwire::lossless {
 
@@ -147,10 +148,44 @@ std::vector<std::uint32_t> count_pairs(std::span<const std::uint8_t> symbols) {
   return pairs;
 }
 
-std::vector<std::uint32_t> count_values(std::span<const std::uint8_t> symbols, unsigned alphabet) {
-  std::vector<std::uint32_t> counts(alphabet, 0);
-  for (const std::uint8_t symbol : symbols) ++counts[symbol];
+std::vector<std::uint32_t> count_values(std::span<const std::uint8_t> symbols) {
+  std::array<std::array<std::uint32_t, kCountAlphabet>, 4> tables{};
+  count_in_turn(symbols.size(), [=](std::size_t i) { return symbols[i]; }, tables);
+  std::vector<std::uint32_t> counts(kCountAlphabet);
+  for (const auto& table : tables)
+    std::ranges::transform(table, counts, counts.begin(), std::plus<>());
   return counts;
+}
+
+/// Counts both symbols of each pair.
+std::vector<std::uint32_t> count_members(std::span<const std::uint32_t> pairs) {
+  std::vector<std::uint32_t> counts(kCountAlphabet);
+  for (std::size_t second = 0; second < kCountAlphabet; ++second) {
+    const auto row = pairs.subspan(second * kCountAlphabet, kCountAlphabet);
+    std::ranges::transform(row, counts, counts.begin(), std::plus<>());
+    counts[second] += std::accumulate(row.begin(), row.end(), std::uint32_t{0});
+  }
+  return counts;
+}
+
+/// Writes count_of() for each word of f16 or f32, and returns the open bits of the nonzero ones.
+template <typename Word>
+std::uint32_t count_each(std::span<const Word> words, unsigned dropped, CountShape shape,
+                         std::uint8_t* __restrict counts) noexcept {
+  const auto rest = static_cast<std::int32_t>(shape.rest);
+  const auto lo = static_cast<std::int32_t>(shape.lo);
+  std::int32_t bits = 0;
+  for (std::size_t i = 0; i < words.size(); ++i) {
+    // A float's exponent tells the place of the lowest set bit, in a way that vectorizes.
+    const std::uint32_t ended = static_cast<std::uint32_t>(words[i] >> dropped) | 1U << shape.rest;
+    const auto lowest = static_cast<float>(static_cast<std::int32_t>(ended & -ended));
+    const std::int32_t significant = rest + 127 - (std::bit_cast<std::int32_t>(lowest) >> 23);
+    const std::int32_t v = std::clamp(significant - lo, 0, 15);
+    const std::int32_t open = v == 15 ? rest : lo + std::max(v - 1, 0);
+    counts[i] = static_cast<std::uint8_t>(v);
+    bits += open & -static_cast<std::int32_t>(words[i] != 0);
+  }
+  return static_cast<std::uint32_t>(bits);
 }
 
 }  // namespace
@@ -174,16 +209,9 @@ void Estimator<Word>::count_fractions(const ScaledParameters& p) {
   const std::array<unsigned, 3> cut{dropped, p.rest_bits(), p.low_count};
   if (cut == cut_) return;
   cut_ = cut;
-  const Word mask = split::low_mask<Word>(p.rest_bits());
-  const std::vector<Word>& words = sample_.words;
-  counts_.assign(words.size(), 0);
-  open_bits_ = 0;
-  for (std::size_t i = 0; i < words.size(); ++i) {
-    if (words[i] == 0) continue;
-    const unsigned v = count_of(static_cast<Word>(words[i] >> dropped) & mask, shape);
-    counts_[i] = static_cast<std::uint8_t>(v);
-    open_bits_ += open_bits(v, shape);
-  }
+  counts_.resize(sample_.words.size());
+  open_bits_ = simd::dispatch(
+      [&] { return count_each<Word>(sample_.words, dropped, shape, counts_.data()); });
 }
 
 template <typename Word>
@@ -254,10 +282,12 @@ std::span<const std::uint8_t> Estimator<Word>::neighbours(const Plan& plan) {
   Bytes counts(counts_.size());
   compact(counts_.data(), coded, counts.data());
   joint_.resize(2 * n);
-  for (std::size_t i = 0; i < n; ++i) {
-    joint_[2 * i] = symbols_[i];
-    joint_[2 * i + 1] = counts[i];
-  }
+  simd::dispatch([n, symbols = symbols_.data(), seconds = counts.data(), both = joint_.data()] {
+    for (std::size_t i = 0; i < n; ++i) {
+      both[2 * i] = symbols[i];
+      both[2 * i + 1] = seconds[i];
+    }
+  });
   return joint_;
 }
 
@@ -267,9 +297,8 @@ std::uint64_t Estimator<Word>::symbol_bits(const Plan& plan, const Extent& exten
   const ScaledParameters& p = plan.header.scaled;
   const bool pairs = options_.pairs && options_.coder != Coder::ans;
   if (p.joint) {
-    const auto sequence = neighbours(plan);
-    return SequenceCounts{count_values(sequence, kCountAlphabet), count_pairs(sequence)}.bits(
-        options_.coder, extent);
+    const std::vector<std::uint32_t> joint = count_pairs(neighbours(plan));
+    return SequenceCounts{count_members(joint), joint}.bits(options_.coder, extent);
   }
   const std::size_t zeros = p.has_zero ? live(plan).count() - residuals_.coded() : 0;
   const std::vector<std::uint32_t> single = count_symbols(residuals_, zeros, plan);
@@ -280,8 +309,7 @@ std::uint64_t Estimator<Word>::symbol_bits(const Plan& plan, const Extent& exten
   Bytes counts(counts_.size());
   compact(counts_.data(), sample_.nonzero, counts.data());
   counts.resize(sample_.nonzero.count());
-  return bits +
-         SequenceCounts{count_values(counts, kCountAlphabet), {}}.bits(options_.coder, extent);
+  return bits + SequenceCounts{count_values(counts), {}}.bits(options_.coder, extent);
 }
 
 /// Returns how many of the elements collected are escapes.

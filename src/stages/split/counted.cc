@@ -1,43 +1,10 @@
-// Records by their count of significant bits, one by one and in groups.
+// Unpacks records by their count of significant bits, one by one and in groups.
 #include "base/simd/simd.h"
 #include "stages/split/counted_groups.h"
 #include "stages/split/records.h"
 
 namespace gradwire::split {
 namespace {
-
-/// A record's sign and what its count leaves open.
-struct OpenBits {
-  std::uint64_t value;
-  unsigned size;
-};
-
-template <bool kSigned, typename Word>
-OpenBits take_count(Word record, const CountCode& code, std::uint8_t& count) noexcept {
-  const std::uint64_t g = std::uint64_t{record} >> kSigned;
-  count = static_cast<std::uint8_t>(code.count(g));
-  const CountCode::Entry& entry = code[count];
-  const std::uint64_t sign = kSigned ? record & 1u : 0u;
-  return {g >> entry.shift << kSigned | sign, unsigned{entry.bits} + kSigned};
-}
-
-template <bool kSigned, typename Word>
-BitWriter put_counts(const Word* records, std::size_t n, const CountCode& code,
-                     std::uint8_t* counts, BitWriter out) noexcept {
-  std::size_t i = 0;
-  if constexpr (sizeof(Word) <= 4) {  // two have at most 48 bits
-    for (; i + 2 <= n; i += 2) {
-      const OpenBits first = take_count<kSigned>(records[i], code, counts[i]);
-      const OpenBits second = take_count<kSigned>(records[i + 1], code, counts[i + 1]);
-      out.put(first.value | second.value << first.size, first.size + second.size);
-    }
-  }
-  for (; i < n; ++i) {
-    const OpenBits bits = take_count<kSigned>(records[i], code, counts[i]);
-    out.put(bits.value, bits.size);
-  }
-  return out;
-}
 
 /// The record that begins a window; moves behind it.
 template <bool kSigned, typename Word>
@@ -86,21 +53,6 @@ inline constexpr bool kGrouped =
 }  // namespace
 
 template <typename Word>
-void pack_counted(const Word* records, std::size_t n, CountShape shape, bool has_sign,
-                  std::uint8_t* counts, BitWriter& out) noexcept {
-  const CountCode code(shape);
-  std::size_t done = 0;
-  if constexpr (kGrouped<Word>) done = pack_groups(records, n, code, has_sign, counts, out);
-  records += done;
-  counts += done;
-  n -= done;
-  out = simd::dispatch([&] {
-    return has_sign ? put_counts<true>(records, n, code, counts, out)
-                    : put_counts<false>(records, n, code, counts, out);
-  });
-}
-
-template <typename Word>
 bool unpack_counted(SlackBitReader& in, const std::uint8_t* counts, std::size_t n, CountShape shape,
                     bool has_sign, Word* records) noexcept {
   const CountCode code(shape);
@@ -116,10 +68,8 @@ bool unpack_counted(SlackBitReader& in, const std::uint8_t* counts, std::size_t 
          });
 }
 
-#define GRADWIRE_COUNTED(Word)                                                                \
-  template void pack_counted<Word>(const Word*, std::size_t, CountShape, bool, std::uint8_t*, \
-                                   BitWriter&) noexcept;                                      \
-  template bool unpack_counted<Word>(SlackBitReader&, const std::uint8_t*, std::size_t,       \
+#define GRADWIRE_COUNTED(Word)                                                          \
+  template bool unpack_counted<Word>(SlackBitReader&, const std::uint8_t*, std::size_t, \
                                      CountShape, bool, Word*) noexcept;
 
 GRADWIRE_COUNTED(std::uint8_t)

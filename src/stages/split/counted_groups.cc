@@ -6,8 +6,6 @@
 #include <array>
 #include <immintrin.h>
 
-#include "base/simd/unroll.h"
-
 /// Part of the function that calls it, so that vectors stay in registers.
 #define GRADWIRE_AVX2_PART GRADWIRE_AVX2 [[gnu::always_inline]] inline
 
@@ -25,8 +23,6 @@ GRADWIRE_AVX2_PART __m128i load128(const void* src) {
 }
 GRADWIRE_AVX2_PART __m256i zeros_above(__m128i bytes) { return _mm256_cvtepu8_epi32(bytes); }
 GRADWIRE_AVX2_PART __m128i upper_half(__m128i bytes) { return _mm_unpackhi_epi64(bytes, bytes); }
-
-// ---- Unpacking
 
 /// What a count tells of the field of a record: the open bits, below them the sign.
 struct FieldTables {
@@ -151,99 +147,7 @@ GRADWIRE_AVX2 std::size_t unpack(SlackBitReader& in, const std::uint8_t* counts,
   return i;
 }
 
-// ---- Packing
-
-template <typename Word>
-GRADWIRE_AVX2_PART __m256i load_records(const Word* records) {
-  if constexpr (sizeof(Word) == 4)
-    return _mm256_loadu_si256(reinterpret_cast<const __m256i*>(records));
-  if constexpr (sizeof(Word) == 2) return _mm256_cvtepu16_epi32(load128(records));
-  return zeros_above(_mm_loadl_epi64(reinterpret_cast<const __m128i*>(records)));
-}
-
-/// Takes eight records apart.
-template <bool kSigned>
-class Parter {
- public:
-  GRADWIRE_AVX2_PART explicit Parter(const CountCode& code)
-      : end_(_mm256_set1_epi32(1 << code.shape().rest)),
-        none_(_mm256_set1_epi32(static_cast<int>(127 + code.shape().rest))),
-        lo_(_mm256_set1_epi32(static_cast<int>(code.shape().lo))) {
-    PerCount bits, shifts;
-    for (unsigned v = 0; v < kCountAlphabet; ++v) {
-      bits[v] = code[v].bits;
-      shifts[v] = code[v].shift;
-    }
-    bits_ = _mm256_broadcastsi128_si256(load128(bits.data()));
-    shifts_ = _mm256_broadcastsi128_si256(load128(shifts.data()));
-  }
-
-  /// The open bits of two records each in 64 bits, and how many those are; returns the counts.
-  GRADWIRE_AVX2_PART __m256i part(__m256i records, std::uint64_t* fields,
-                                  std::uint64_t* widths) const {
-    const __m256i one = _mm256_set1_epi32(1);
-    const __m256i g = _mm256_srli_epi32(records, kSigned);
-    const __m256i count = this->count(g);
-    const __m256i index = _mm256_or_si256(count, _mm256_set1_epi32(INT32_MIN | 0x00808000));
-    __m256i field = _mm256_srlv_epi32(g, _mm256_shuffle_epi8(shifts_, index));
-    __m256i width = _mm256_shuffle_epi8(bits_, index);
-    if constexpr (kSigned) {
-      field = _mm256_or_si256(_mm256_add_epi32(field, field), _mm256_and_si256(records, one));
-      width = _mm256_add_epi32(width, one);
-    }
-    const __m256i lower = _mm256_set1_epi64x(UINT32_MAX);
-    const __m256i second =
-        _mm256_sllv_epi64(_mm256_srli_epi64(field, 32), _mm256_and_si256(width, lower));
-    store(fields, _mm256_or_si256(_mm256_and_si256(field, lower), second));
-    store(widths, _mm256_add_epi32(width, _mm256_srli_epi64(width, 32)));
-    return count;
-  }
-
- private:
-  GRADWIRE_AVX2_PART static void store(std::uint64_t* dst, __m256i lanes) {
-    _mm256_store_si256(reinterpret_cast<__m256i*>(dst), lanes);
-  }
-  /// As count_of. The place of the lowest bit 1 is the exponent of that bit as a float.
-  GRADWIRE_AVX2_PART __m256i count(__m256i g) const {
-    const __m256i ended = _mm256_or_si256(g, end_);
-    const __m256i lowest = _mm256_and_si256(ended, _mm256_sub_epi32(_mm256_setzero_si256(), ended));
-    const __m256i place = _mm256_srli_epi32(_mm256_castps_si256(_mm256_cvtepi32_ps(lowest)), 23);
-    const __m256i significant = _mm256_sub_epi32(none_, place);
-    return _mm256_min_epi32(_mm256_sub_epi32(_mm256_max_epi32(significant, lo_), lo_),
-                            _mm256_set1_epi32(kCountAlphabet - 1));
-  }
-
-  __m256i end_, none_, lo_, bits_, shifts_;
-};
-
-template <bool kSigned, typename Word>
-GRADWIRE_AVX2 std::size_t pack(const Word* records, std::size_t n, const CountCode& code,
-                               std::uint8_t* counts, BitWriter& out) noexcept {
-  const Parter<kSigned> parter(code);
-  alignas(32) std::array<std::uint64_t, kGroup / 2> fields, widths;
-  BitWriter bits = out;
-  std::size_t i = 0;
-  for (; i + kGroup <= n; i += kGroup) {
-    const __m256i first = parter.part(load_records(records + i), &fields[0], &widths[0]);
-    const __m256i second = parter.part(load_records(records + i + 8), &fields[4], &widths[4]);
-    store_records(first, second, counts + i);
-    GRADWIRE_UNROLL
-    for (std::size_t k = 0; k < kGroup / 2; ++k)
-      bits.put(fields[k], static_cast<std::uint32_t>(widths[k]));
-  }
-  out = bits;
-  return i;
-}
-
 }  // namespace
-
-template <typename Word>
-std::size_t pack_groups(const Word* records, std::size_t n, const CountCode& code, bool has_sign,
-                        std::uint8_t* counts, BitWriter& out) noexcept {
-  if (simd::target() != simd::Target::avx2) return 0;
-  return has_sign ? pack<true>(records, n, code, counts, out)
-                  : pack<false>(records, n, code, counts, out);
-}
 
 template <typename Word>
 std::size_t unpack_groups(SlackBitReader& in, const std::uint8_t* counts, std::size_t n,
@@ -255,8 +159,6 @@ std::size_t unpack_groups(SlackBitReader& in, const std::uint8_t* counts, std::s
 }
 
 #define GRADWIRE_GROUPS(Word)                                                           \
-  template std::size_t pack_groups(const Word*, std::size_t, const CountCode&, bool,    \
-                                   std::uint8_t*, BitWriter&) noexcept;                 \
   template std::size_t unpack_groups(SlackBitReader&, const std::uint8_t*, std::size_t, \
                                      const CountCode&, bool, Word*, bool&) noexcept;
 

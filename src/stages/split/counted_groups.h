@@ -1,5 +1,5 @@
 // Records by count, many at once.
-// In: as for pack_counted and unpack_counted of records.h.
+// In: as for unpack_counted of records.h.
 // Out: for simd::Target::avx2, as many of the first records as go in whole groups; the same bits as
 // one by one. For others none.
 // Assumes: records of at most 24 bits, as those of all but f64 are.
@@ -14,11 +14,6 @@
 namespace gradwire::split {
 
 #ifdef GRADWIRE_HAS_AVX2
-
-/// Returns how many were packed.
-template <typename Word>
-std::size_t pack_groups(const Word* records, std::size_t n, const CountCode& code, bool has_sign,
-                        std::uint8_t* counts, BitWriter& out) noexcept;
 
 /// Returns how many were unpacked; `sound` becomes false when a count asks for more bits than a
 /// record has.

@@ -81,8 +81,10 @@ class FastEightFields {
       : bits_(bits), mask_(((1u << bits) - 1) * std::uint64_t{0x0101010101010101}) {}
   GRADWIRE_AVX2 void pack(const std::uint8_t* bytes, std::size_t n,
                           std::uint8_t* dense) const noexcept {
-    for (std::size_t g = 0; g < n; ++g, dense += bits_)
-      store(dense, std::uint64_t{_pext_u64(load<std::uint64_t>(bytes + 8 * g), mask_)});
+    const FastEightFields own = *this;  // What is stored cannot change a copy.
+    GRADWIRE_UNROLL
+    for (std::size_t g = 0; g < n; ++g, dense += own.bits_)
+      store(dense, std::uint64_t{_pext_u64(load<std::uint64_t>(bytes + 8 * g), own.mask_)});
   }
   GRADWIRE_AVX2 void unpack(const std::uint8_t* dense, std::size_t n,
                             std::uint8_t* bytes) const noexcept {

@@ -26,6 +26,13 @@ void pack_remainder(const Word* records, std::size_t n, unsigned shift, unsigned
   std::uint8_t bytes[kRun];
   for (std::size_t first = 0; first < n; first += kRun) {
     const std::size_t count = n - first < kRun ? n - first : kRun;
+    if constexpr (sizeof(Word) == 1) {
+      if (count == kRun) {
+        fields.pack(records + first, kMostGroups, dst);
+        dst += kMostGroups * bits;
+        continue;
+      }
+    }
     for (std::size_t i = 0; i < count; ++i)
       bytes[i] = static_cast<std::uint8_t>(byte_of(records[first + i], shift) & field);
     for (std::size_t i = count; i % 8 != 0; ++i) bytes[i] = 0;

@@ -7,6 +7,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <span>
 
 #include "base/counted.h"
 
@@ -29,13 +30,22 @@ void pack_records(const Word* records, std::size_t n, unsigned q, std::uint8_t* 
 template <typename Word>
 void unpack_records(const std::uint8_t* src, std::size_t n, unsigned q, Word* records) noexcept;
 
-/// Writes the count of each record to counts[]; appends the bits to `out`. has_sign: a record's
-/// lowest bit is the sign.
-template <typename Word>
-void pack_counted(const Word* records, std::size_t n, CountShape shape, bool has_sign,
-                  std::uint8_t* counts, BitWriter& out) noexcept;
+/// Says where the record of an f16 or f32 lies in its word.
+struct CountedCut {
+  CountShape shape;
+  unsigned dropped;  ///< So many bits lie below the record's.
+  bool has_sign;
+  bool skips_zeros;  ///< A word that is zero has no bits, and its count is 0.
+};
 
-/// False when a count asks for more bits than a record has.
+/// Writes the count of each word's record to counts[] and the bits to `dst`, and returns the bytes
+/// that those take. It needs 8 more.
+template <typename Word>
+std::size_t pack_counted(std::span<const Word> words, CountedCut cut, std::uint8_t* counts,
+                         std::uint8_t* dst) noexcept;
+
+/// False when a count asks for more bits than a record has. has_sign: a record's lowest bit is the
+/// sign.
 template <typename Word>
 bool unpack_counted(SlackBitReader& in, const std::uint8_t* counts, std::size_t n, CountShape shape,
                     bool has_sign, Word* records) noexcept;

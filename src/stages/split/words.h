@@ -21,10 +21,11 @@ decltype(auto) with_word(DType dtype, Function&& function) {
 }
 
 /// Calls function(Word{}, Record{}): a record holds the fraction and the sign at most. Those of
-/// bf16 are bytes, and those of f32 planes of bytes if the caller says so.
+/// bf16 are bytes, and those of f16 and f32 planes of bytes if the caller says so.
 template <typename Function>
 decltype(auto) with_record(DType dtype, bool in_planes, Function&& function) {
-  if (dtype == DType::bf16) return function(std::uint16_t{}, std::uint8_t{});
+  if (dtype == DType::bf16 || (dtype == DType::f16 && in_planes))
+    return function(std::uint16_t{}, std::uint8_t{});
   if (dtype == DType::f32 && in_planes) return function(std::uint32_t{}, std::uint8_t{});
   return with_word(dtype, [&](auto word) { return function(word, word); });
 }

@@ -1,11 +1,15 @@
 // Counts of symbols and pairs, of a share of them, and of tensors beyond 2^32 elements, which no
 // test can afford to make.
 
+#include <bit>
+#include <cmath>
 #include <numeric>
+#include <random>
 
 #include <gtest/gtest.h>
 
 #include "lossless/chunk/histograms.h"
+#include "support/targets_testing.h"
 
 namespace gradwire::lossless {
 namespace {
@@ -62,6 +66,28 @@ TEST(Histograms, CountEverySymbolAndEveryPair) {
     EXPECT_EQ(paired.single[0], single) << n;
     EXPECT_EQ(paired.pairs, pairs) << n;
     EXPECT_EQ(counted.single[0], single) << n;
+  }
+}
+
+TEST(Histograms, EstimatesHaveExactlyThePairsThatOccur) {
+  std::mt19937_64 random(1);
+  for (const std::size_t n : {32767, 32768, 40001, 65536, 131072}) {
+    std::vector<std::uint8_t> symbols(n);
+    for (std::uint8_t& symbol : symbols)
+      symbol = static_cast<std::uint8_t>(std::countr_zero(random() | 0x8000U));
+    Histograms exact(1);
+    exact.add_pairs(symbols);
+    const SymbolCounts estimate = gradwire::testing::same_on_every_target([&] {
+      Histograms sampled(1);
+      sampled.estimate_pairs(symbols);
+      return sampled.pairs;
+    });
+    for (std::size_t pair = 0; pair < estimate.size(); ++pair) {
+      ASSERT_EQ(estimate[pair] > 0, exact.pairs[pair] > 0) << n << ", pair " << pair;
+      // Eight times the count of an eighth has a variance of 7 times the count.
+      const auto count = static_cast<double>(exact.pairs[pair]);
+      EXPECT_NEAR(static_cast<double>(estimate[pair]), count, 5 * std::sqrt(7 * count));
+    }
   }
 }
 

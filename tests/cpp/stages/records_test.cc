@@ -120,9 +120,17 @@ void expect_counted(CountShape shape, bool has_sign) {
   const auto records = random_records<Word>(n, q, shape.rest * 64 + shape.lo);
   Bytes room(n * 8 + 16);
   std::vector<std::uint8_t> counts(n);
-  BitWriter out(room.data());
-  pack_counted(records.data(), n, shape, has_sign, counts.data(), out);
-  const std::size_t size = out.finish();
+  // Those of one byte are cut from f16. The bits around a record's are set.
+  using Whole = std::conditional_t<sizeof(Word) == 4, std::uint32_t, std::uint16_t>;
+  constexpr Whole kSign = Whole{1} << (8 * sizeof(Whole) - 1);
+  const unsigned dropped = (sizeof(Whole) == 4 ? 23 : 10) - shape.rest;
+  const unsigned around = (kSign - 1U) & ~(((1U << shape.rest) - 1) << dropped);
+  std::vector<Whole> words;
+  for (const unsigned record : records)
+    words.push_back(
+        static_cast<Whole>((record & 1U) * kSign | around | record >> has_sign << dropped));
+  const std::size_t size =
+      pack_counted<Whole>(words, {shape, dropped, has_sign, false}, counts.data(), room.data());
   std::size_t bits = 0;
   for (std::size_t i = 0; i < n; ++i) {
     ASSERT_LT(counts[i], kCountAlphabet);
@@ -152,6 +160,32 @@ TEST(Counted, EveryShapeRoundTrips) {
       expect_all_counted<std::uint32_t>(23, has_sign);
       expect_all_counted<std::uint16_t>(10, has_sign);
       expect_all_counted<std::uint8_t>(7, has_sign);
+    }
+  });
+}
+
+TEST(Counted, SkippedZerosHaveNoBitsAndCountZero) {
+  std::mt19937_64 random(4);
+  testing::on_every_target([&] {
+    for (int trial = 0; trial < 400; ++trial) {
+      const unsigned rest = 1 + static_cast<unsigned>(random() % 23);
+      const CountShape shape{rest, static_cast<unsigned>(random() % (rest + 1))};
+      std::vector<std::uint32_t> words(random() % 1200);
+      std::vector<std::uint32_t> records;
+      Bytes expected_counts;
+      for (std::uint32_t& word : words) {
+        // The sign alone is no zero.
+        word = random() % 3 == 0 ? 0 : static_cast<std::uint32_t>(random() << random() % 32);
+        const std::uint32_t g = (word & 0x7FFFFFU) >> (23 - rest);
+        expected_counts.push_back(static_cast<std::uint8_t>(count_of(g, shape)));
+        if (word != 0) records.push_back(trial % 2 == 0 ? g << 1U | word >> 31U : g);
+      }
+      Bytes counts(words.size());
+      Bytes bits(record_room(words.size(), rest + 1));
+      bits.resize(pack_counted<std::uint32_t>(words, {shape, 23 - rest, trial % 2 == 0, true},
+                                              counts.data(), bits.data()));
+      ASSERT_EQ(counts, expected_counts) << trial;
+      ASSERT_EQ(bits, put_one_by_one(records, shape, trial % 2 == 0)) << trial;
     }
   });
 }

@@ -115,21 +115,23 @@ void expect_inverse_in_planes(const ScaledRun& run, const std::vector<Word>& wor
   const bool wraps = run.parameters->sign_mode != SignMode::tap || has_plain_symbols(run);
   const Result<Word> expected = naive_apply(run, words, mapped, wraps);
   std::vector<std::uint8_t> symbols(run.n);
-  std::array<std::vector<std::uint8_t>, sizeof(Word) - 1> bytes;
+  std::array<std::vector<std::uint8_t>, std::tuple_size_v<RecordPlanes<Word>>> bytes;
   RecordPlanes<Word> planes;
   ConstRecordPlanes<Word> const_planes;
   for (std::size_t k = 0; k < planes.size(); ++k) {
     bytes[k].resize(run.n);
-    const_planes[k] = planes[k] = bytes[k].data();
+    planes[k] = bytes[k].data();
   }
+  std::copy_n(planes.begin(), const_planes.size(), const_planes.begin());
   Bytes escapes;
   apply_scaled<Word>(run, words.data(), mapped, symbols.data(), planes, escapes);
   ASSERT_TRUE(symbols == expected.symbols);
   ASSERT_TRUE(escapes == expected.escapes);
   for (std::size_t i = 0; i < run.n; ++i) {
-    for (std::size_t k = 0; k < planes.size(); ++k)
+    for (std::size_t k = 0; k < record_planes(*run.parameters); ++k)
       ASSERT_EQ(bytes[k][i], static_cast<std::uint8_t>(expected.records[i] >> 8 * k));
   }
+  if (!fills_octets(run.format, *run.parameters)) return;  // Only the encoder has planes.
   std::vector<Word> back(run.n, static_cast<Word>(~Word{0}));
   ASSERT_TRUE(restore_scaled<Word>(run, symbols.data(), const_planes, escapes.data(), back.data()));
   ASSERT_TRUE(back == words);
@@ -156,8 +158,11 @@ class Setting {
     const bool mapped = random_() % 2 == 0;
     ASSERT_NO_FATAL_FAILURE(expect_inverse(run, words, mapped));
     if constexpr (sizeof(Word) < 8) {
-      if (!fills_octets(format_, p)) return;
-      ASSERT_NO_FATAL_FAILURE(expect_inverse_in_planes(run, words, mapped));
+      for (const bool counted : {false, true}) {
+        p.counted = counted && sizeof(Word) == 4 && p.kept > 0;
+        if (!encodes_in_planes(format_, p) || p.counted != counted) continue;
+        ASSERT_NO_FATAL_FAILURE(expect_inverse_in_planes(run, words, mapped));
+      }
     }
   }
 

@@ -1,8 +1,9 @@
-// Inner loops of the scaled predictor where exponents fill a byte: bf16 and f32 with all fraction
-// bits in the record, or f32 with those that bf16 has; without taps and steps finer than an octave.
-// In: words as bytes, or symbols and a plane for each byte of the records, lowest first; the
-// block's predictions and guesses.
-// Out: symbols and planes, or words.
+// Inner loops of the scaled predictor's decoding where exponents fill a byte: bf16 and f32 with all
+// fraction bits in the record, or f32 with those that bf16 has; without taps and steps finer than
+// an octave.
+// In: symbols and a plane for each byte of the records, lowest first; the block's predictions and
+// guesses.
+// Out: words.
 // Assumes: as scaled.h; at most kRowBlock words. Nothing is wider than a byte, so that a vector has
 // many elements.
 #pragma once
@@ -16,48 +17,12 @@
 
 namespace gradwire::predict {
 
-/// Symbols that are no residuals, and how many are.
-struct OctetCodes {
-  std::uint8_t window, escape, zero;
-};
-
 template <typename Word, bool kSigned>
 class OctetLoops {
   using Octet = std::uint8_t;
 
  public:
   static constexpr std::size_t kPlanes = sizeof(Word) - 1;
-  using Planes = std::array<Octet*, kPlanes>;
-
-  static void apply(const Word* words, std::size_t n, const Octet* __restrict predictions,
-                    const Octet* __restrict guesses, OctetCodes codes, Octet* __restrict symbols,
-                    const Planes& planes) noexcept {
-    std::array<Word, kTurned ? kRowBlock : 0> turned;
-    if constexpr (kTurned) {
-      for (std::size_t j = 0; j < n; ++j) turned[j] = std::rotl(words[j], 1);
-      words = turned.data();
-    }
-    const auto* __restrict const bytes = reinterpret_cast<const Octet*>(words);
-    Octet* __restrict const lowest = planes[0];
-    Octet* __restrict const middle = planes[kPlanes / 2];
-    Octet* __restrict const highest = planes[kPlanes - 1];
-    for (std::size_t j = 0; j < n; ++j) {
-      const Octet* const word = bytes + sizeof(Word) * j;
-      const Octet top = word[kPlanes], next = word[kPlanes - 1];
-      const Octet sign = top >> 7;
-      const Octet t = cut((kTurned ? top : top << 1 | next >> 7) - predictions[j]);
-      const Octet coded = kSigned ? cut(cut(t << 1) + (sign ^ guesses[j])) : t;
-      const Octet symbol = t < codes.window ? coded : codes.escape;
-      Octet any = top | next;
-      if constexpr (kPlanes > 1) {
-        any |= word[0] | word[1];
-        lowest[j] = word[0];
-        middle[j] = word[1];
-      }
-      symbols[j] = any == 0 ? codes.zero : symbol;
-      highest[j] = kSigned ? next & 127 : kTurned ? next : cut(next << 1 | sign);
-    }
-  }
 
   /// Words of escapes are to be mended.
   static void restore(const Octet* __restrict symbols, std::size_t n,
@@ -110,21 +75,6 @@ class UpperHalfLoops {
 
  public:
   static constexpr std::size_t kPlanes = Loops::kPlanes;
-
-  static void apply(const std::uint32_t* __restrict words, std::size_t n, const Octet* predictions,
-                    const Octet* guesses, OctetCodes codes, Octet* __restrict symbols,
-                    const typename Loops::Planes& planes) noexcept {
-    Halves halves;
-    std::uint32_t any = 0;
-    for (std::size_t j = 0; j < n; ++j) {
-      halves[j] = static_cast<Half>(words[j] >> 16);
-      any |= words[j] << 16;
-    }
-    Loops::apply(halves.data(), n, predictions, guesses, codes, symbols, planes);
-    if (any == 0) return;
-    for (std::size_t j = 0; j < n; ++j)
-      symbols[j] = words[j] << 16 != 0 ? codes.escape : symbols[j];
-  }
 
   static void restore(const Octet* symbols, std::size_t n, const Octet* predictions,
                       const Octet* guesses, Octet zero,

@@ -4,11 +4,11 @@
 
 #include "base/buffer.h"
 #include "base/match.h"
-#include "base/simd/count_bytes.h"
 #include "base/simd/fetch.h"
 #include "base/simd/simd.h"
 #include "stages/predict/conv/tap_symbols.h"
 #include "stages/predict/conv/tap_walk.h"
+#include "stages/predict/scaled/byte_symbols.h"
 #include "stages/predict/scaled/octet_loops.h"
 #include "stages/predict/scaled/row_loops.h"
 
@@ -65,16 +65,15 @@ template <typename Word>
 std::size_t append_escapes(const EscapeCoder<Word>& coder, const Word* words,
                            const std::uint8_t* symbols, const ScaledRun& run, Bytes& out) {
   const auto escape = static_cast<std::uint8_t>(run.parameters->escape_symbol());
-  const std::size_t count = count_byte(symbols, run.n, escape);
-  if (count == 0) return 0;
-  std::size_t end = out.size();
-  out.resize(end + count * coder.bytes + sizeof(std::uint64_t));
+  const std::size_t start = out.size();
+  std::size_t end = start;
   for_each_match(symbols, run.n, escape, [&](std::size_t i) {
+    if (end + sizeof(std::uint64_t) > out.size()) out.resize(2 * end + kMatchBytes);
     store(out.data() + end, coder.record(words[i]));
     end += coder.bytes;
   });
   out.resize(end);
-  return count;
+  return (end - start) / coder.bytes;
 }
 
 /// Kernels of any kind, those whose taps lie apart too, element by element.
@@ -183,31 +182,6 @@ auto from(const AnyPlanes& planes, std::size_t at) {
   std::array<typename AnyPlanes::value_type, kPlanes> some;
   for (std::size_t k = 0; k < kPlanes; ++k) some[k] = planes[k] + at;
   return some;
-}
-
-template <typename Word>
-void apply_octets(const ScaledRun& run, const Word* words, bool mapped, std::uint8_t* symbols,
-                  const RecordPlanes<Word>& records) {
-  const ScaledParameters& p = *run.parameters;
-  const unsigned zero = p.has_zero || mapped ? p.zero_symbol() : p.escape_symbol();
-  const OctetCodes codes{static_cast<std::uint8_t>(p.window),
-                         static_cast<std::uint8_t>(p.escape_symbol()),
-                         static_cast<std::uint8_t>(zero)};
-  RowBlock<std::uint8_t> block(run.base);
-  for_each_row(run, [&](const RowRun& row) {
-    // An embedding's gradient is mostly dead rows, whose records nobody reads.
-    if (p.has_scales && run.grid->is_dead_row(row.row)) {
-      std::fill_n(symbols + row.begin, row.n, codes.zero);
-      return;
-    }
-    for_each_block(run, row, block, [&](std::size_t at, std::size_t n) {
-      fetch_ahead(words + at, n * sizeof(Word), kAhead);
-      with_octet_loops<Word>(run, [&]<typename Loops>(Loops) {
-        Loops::apply(words + at, n, block.predictions.data(), block.guesses.data(), codes,
-                     symbols + at, from<Loops::kPlanes>(records, at));
-      });
-    });
-  });
 }
 
 template <typename Word>
@@ -338,14 +312,22 @@ bool fills_octets(FloatFormat format, const ScaledParameters& p) noexcept {
          (p.kept == format.fraction_bits || p.kept == of_bf16) && !p.counted;
 }
 
+bool encodes_in_planes(FloatFormat format, const ScaledParameters& p) noexcept {
+  if (p.step_log2 != 0) return false;
+  if (format.exponent_bits < 8) return p.kept == format.fraction_bits && !p.counted;
+  return format.exponent_bits == 8 && (p.counted || fills_octets(format, p));
+}
+
 template <typename Word>
 std::size_t apply_scaled(const ScaledRun& run, const Word* words, bool mapped,
                          std::uint8_t* symbols, const RecordPlanes<Word>& records, Bytes& escapes) {
   if constexpr (sizeof(Word) == 2)
-    if (!fills_octets(run.format, *run.parameters))
+    if (!encodes_in_planes(run.format, *run.parameters))
       return apply_scaled(run, words, mapped, symbols, records[0], escapes);
   const bool taken = apply_any(run, words, mapped, symbols, [&](const ScaledRun& own) {
-    simd::dispatch([&] { apply_octets(own, words, mapped, symbols, records); });
+    const ScaledParameters& p = *own.parameters;
+    const unsigned zero = p.has_zero || mapped ? p.zero_symbol() : p.escape_symbol();
+    apply_bytes(own, words, static_cast<std::uint8_t>(zero), symbols, records);
   });
   if (!taken) take_planes(Fields<Word>(run), words, run.n, records, record_planes(*run.parameters));
   return append_escapes(EscapeCoder<Word>(run), words, symbols, run, escapes);

@@ -43,6 +43,9 @@ unsigned escape_bytes(FloatFormat format, const ScaledParameters& parameters) no
 /// whole: records may then lie in planes.
 bool fills_octets(FloatFormat format, const ScaledParameters& parameters) noexcept;
 
+/// The encoder also writes planes for f16 with all fraction bits, and none for f32 by count.
+bool encodes_in_planes(FloatFormat format, const ScaledParameters& parameters) noexcept;
+
 /// Whether an element's symbol depends on nothing but its value, as at level 1. A run may then
 /// leave out any elements.
 inline bool ignores_positions(const ScaledParameters& parameters) noexcept {
@@ -51,11 +54,11 @@ inline bool ignores_positions(const ScaledParameters& parameters) noexcept {
 
 /// The bytes of records apart, the lowest ones first; the first record_planes(parameters) are used.
 template <typename Word>
-using RecordPlanes = std::array<std::uint8_t*, sizeof(Word) - 1>;
+using RecordPlanes = std::array<std::uint8_t*, sizeof(Word) / 2 + 1>;
 template <typename Word>
 using ConstRecordPlanes = std::array<const std::uint8_t*, sizeof(Word) - 1>;
 inline std::size_t record_planes(const ScaledParameters& parameters) noexcept {
-  return (parameters.record_bits() + 7) / 8;
+  return parameters.counted ? 0 : (parameters.record_bits() + 7) / 8;
 }
 
 /// A Record is a Word, or for bf16 a byte.
@@ -73,7 +76,8 @@ template <typename Word, typename Record>
 bool restore_scaled(const ScaledRun& run, const std::uint8_t* symbols, const Record* records,
                     const std::uint8_t* escapes, Word* words);
 
-/// The same with records in planes: for bf16, and for f32 that fills octets.
+/// The same with records in planes: for bf16, and as encodes_in_planes() and fills_octets()
+/// say.
 template <typename Word>
 std::size_t apply_scaled(const ScaledRun& run, const Word* words, bool mapped,
                          std::uint8_t* symbols, const RecordPlanes<Word>& records, Bytes& escapes);
