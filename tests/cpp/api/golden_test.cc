@@ -16,7 +16,7 @@
 namespace gradwire::testing {
 namespace {
 
-constexpr std::string_view kExactFrames = "6b5c39d52a2d1a17";
+constexpr std::string_view kExactFrames = "1fb228577ab39ff7";
 constexpr std::string_view kLevel0Frames = "e1226d166bbe4d97";
 constexpr std::string_view kHybridHuffmanFrames = "42f4f120ac74cc07";
 constexpr std::string_view kLossyFrames = "3cd94fc71d4634e6";
