@@ -1,12 +1,14 @@
 """An edit of .grad between backward() and step() gives DDP's weights, or step() raises."""
 
 import os
+import random
 
 import pytest
 import torch
 import torch.distributed as dist
 from gradwire import ArgumentError
 from gradwire.torch import ShardedOptimizer, attach
+from gradwire.torch._frontends.zero.edits import EditWatch
 from ranks import run_ranks, successes
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -76,8 +78,8 @@ def attached(model):
 
 
 def backward(model, step=0, factor=1.0):
-    random = torch.Generator().manual_seed(10 * step + dist.get_rank())
-    x = torch.randn(4, 48, generator=random).to(next(model.parameters()))
+    generator = torch.Generator().manual_seed(10 * step + dist.get_rank())
+    x = torch.randn(4, 48, generator=generator).to(next(model.parameters()))
     (factor * model(x).float().square().mean()).backward()
 
 
@@ -188,3 +190,26 @@ def check_hooks(rank, world):
 @pytest.mark.parametrize("check", [check_means, check_hooks])
 def test_any_edit_of_a_mean_or_in_a_hook_gives_ddps_weights(check):
     successes(run_ranks(check, 2))
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_rounding_underflow_and_overflow_are_not_taken_for_an_edit(dtype):
+    draw = random.Random(0)
+    torch.manual_seed(0)
+    parameters = [nn.Parameter(torch.zeros(n, dtype=dtype)) for n in (1, 2, 63, 1000) * 8]
+    watch = EditWatch(is_enabled=True)
+    for parameter in parameters:
+        watch.add(parameter)
+    for _ in range(25):
+        factors, ranks = [2 ** draw.uniform(-16, 0) for _ in range(3)], []
+        for _ in range(4):
+            gradients = [
+                (torch.randn(len(p)).relu() * 2 ** draw.uniform(-30, 16)).to(p) for p in parameters
+            ]
+            torch.autograd.backward(parameters, gradients)
+            for parameter in parameters:
+                parameter.grad.mul_(factors[0]).div_(-1 / factors[1]).mul_(factors[2])
+            ranks.append(watch.numbers())
+            for parameter in parameters:
+                parameter.grad = None
+        assert watch.conflicts([max(column) for column in zip(*ranks, strict=True)]) == []

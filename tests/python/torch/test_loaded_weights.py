@@ -130,6 +130,28 @@ def test_a_checkpoint_remembers_that_weights_were_loaded():
     successes(run_ranks(check_resuming, 2))
 
 
+def check_clamping(rank, world):
+    def train_and_clamp(model, optimizer, *steps):
+        for step in range(*steps):
+            train(model, optimizer, step, step + 1)
+            for parameter in model.parameters():
+                parameter.detach().clamp_(-0.2, 0.2)
+
+    for step in (4, 6):
+        model, optimizer = diloco(network())
+        train_and_clamp(model, optimizer, step)
+        resumed = diloco(network(1))
+        resumed[1].load_state_dict(saved(optimizer))
+        for pair in ((model, optimizer), resumed):
+            train_and_clamp(*pair, step, 13)
+            pair[1].sync()
+        assert torch.equal(flat(resumed[0]), flat(model))
+
+
+def test_a_loop_that_edits_after_every_step_resumes_bit_for_bit():
+    successes(run_ranks(check_clamping, 2))
+
+
 def check_different_weights(rank, world):
     for sources in ([network(1), None], [network(1), network(2)]):
         model, optimizer = diloco(network())

@@ -164,7 +164,8 @@ class Rounds:
         copies = self.copies()
         for fragment in self.fragments:
             for name in found.keys() & fragment.parameters.keys():
-                if name not in fragment.replaced or found[name] >= fragment.replaced[name].change:
+                earlier, is_load = fragment.replaced.get(name), found[name] != Change.EDITED
+                if earlier is None or (is_load and found[name] >= earlier.change):
                     values = copies[name][0].to("cpu", copy=True)
                     fragment.replaced[name] = Replacement(found[name], values)
 
