@@ -138,8 +138,8 @@ class TcpMultiplexer::State {
   std::function<void(const Segment&)> inspector_;
 };
 
-TcpMultiplexer::TcpMultiplexer(const TcpGroup& group, unsigned channel, MultiplexerOptions options,
-                               double /*link_bytes_per_s*/) {
+TcpMultiplexer::TcpMultiplexer(const TcpGroup& group, unsigned channel,
+                               MultiplexerOptions options) {
   if (channel >= transport::Mesh::kChannels)
     fail(ErrorKind::invalid_argument, "channel: {} given, 0 or 1 allowed", channel);
   state_ = std::make_unique<State>(group.state_, channel, std::move(options));

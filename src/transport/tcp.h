@@ -99,9 +99,7 @@ struct TcpProgress {
 /// Runs a Multiplexer over one of a group's two channels. One thread at a time may use it.
 class TcpMultiplexer {
  public:
-  /// `link_bytes_per_s` has no effect. To leave pieces uncoded, set `options.coding_policy`.
-  TcpMultiplexer(const TcpGroup& group, unsigned channel, MultiplexerOptions options,
-                 double link_bytes_per_s = 0);
+  TcpMultiplexer(const TcpGroup& group, unsigned channel, MultiplexerOptions options);
   ~TcpMultiplexer();
   TcpMultiplexer(const TcpMultiplexer&) = delete;
   TcpMultiplexer& operator=(const TcpMultiplexer&) = delete;
