@@ -20,6 +20,7 @@ Settings are environment variables. The first value is the default, and case doe
   GRADWIRE_NCCL_TIMEOUT   1800 (2 to 3200)          Seconds of outage that a connection survives
   GRADWIRE_NCCL_REPORT    text, json, off           The form of the report on stderr
   GRADWIRE_NCCL_FORCE     off, on                   The same as --force
+  GRADWIRE_NCCL_CLEARTEXT off, on                   Replace even an NCCL that can encrypt
   GRADWIRE_DISABLE        off, on                   Run the job without gradwire)";
 
 struct NcclFlags {
