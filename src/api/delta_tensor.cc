@@ -3,6 +3,7 @@
 #include <cmath>
 
 #include "base/fail.h"
+#include "delta/forecast.h"
 #include "lossless/repeats/encoder.h"
 
 namespace gradwire::api {
@@ -17,25 +18,45 @@ void finish_delta(bool in_archive, bool checksum, const Bytes& body, Bytes& out)
 }
 
 /// The result of `versions` is what the receiver gets.
-DeltaReport encode(const delta::Versions& versions, const CompressOptions& options, bool in_archive,
+DeltaReport encode(delta::Versions versions, const CompressOptions& options, bool in_archive,
                    DeltaMemory& memory, Bytes& out) {
   const std::size_t before = out.size();
-  memory.body.clear();
-  memory.exact_bytes.clear();
   DeltaReport report{.elements = versions.result.size() / element_size(versions.dtype)};
+  const auto encode_exactly = [&] {
+    lossless::encode_with_repeats({versions.dtype, versions.dims, versions.result}, options,
+                                  in_archive, memory.exact, out);
+    report.bytes = out.size() - before;
+  };
+  // A delta that will be compared with the exact frame comes second, since it may not be needed.
+  std::optional<delta::Forecast> forecast;
+  for (const delta::Sampling& sampling : {delta::kRoughSampling, delta::kFineSampling}) {
+    forecast = delta::forecast_dense(versions, sampling);
+    if (!forecast) break;
+    const auto bytes = static_cast<std::size_t>(forecast->bytes);
+    if (report.bytes == 0 && delta::may_be_less_exactly(versions, bytes)) encode_exactly();
+    if (report.bytes > 0 && forecast->is_no_gain_over(report.bytes)) {
+      report.changed = delta::count_changes(versions, options.threads);
+      return report;
+    }
+  }
+  if (forecast) versions.shared_rules = &forecast->rules;
+  memory.body.clear();
   report.changed = delta::write_body(versions, options.threads, frame::BodyEnd::none, 0,
                                      memory.delta, memory.body);
-  finish_delta(in_archive, options.checksum, memory.body, out);
+  if (report.bytes == 0 && delta::may_be_less_exactly(versions, memory.body.size()))
+    encode_exactly();
+  if (report.bytes > 0 && report.bytes <= memory.body.size()) return report;
+  // The exact frame, if there is one, stays until the delta is known to be no larger.
+  Bytes& framed = report.bytes > 0 ? memory.framed : out;
+  memory.framed.clear();
+  finish_delta(in_archive, options.checksum, memory.body, framed);
+  if (report.bytes > 0) {
+    if (report.bytes < framed.size()) return report;
+    out.resize(before);
+    out.insert(out.end(), framed.begin(), framed.end());
+  }
   report.bytes = out.size() - before;
   report.is_delta = true;
-  if (!delta::may_be_less_exactly(versions, memory.body.size())) return report;
-  lossless::encode_with_repeats({versions.dtype, versions.dims, versions.result}, options,
-                                in_archive, memory.exact, memory.exact_bytes);
-  if (report.bytes <= memory.exact_bytes.size()) return report;
-  out.resize(before);
-  out.insert(out.end(), memory.exact_bytes.begin(), memory.exact_bytes.end());
-  report.is_delta = false;
-  report.bytes = memory.exact_bytes.size();
   return report;
 }
 

@@ -14,7 +14,7 @@ namespace gradwire::api {
 struct DeltaMemory {
   delta::EncodeMemory delta;
   lossless::EncoderMemory exact;
-  Bytes body, exact_bytes;
+  Bytes body, framed;
   Bytes settled;  ///< what is sent of the tensor, where it may be off
 };
 

@@ -145,16 +145,11 @@ template <typename Word>
 void TensorEncoder<Word>::note_keys(std::span<const std::size_t> sample) {
   rules_.is_signed_magnitude = is_signed_magnitude(versions_->dtype);
   const ClassRule one = class_rule(versions_->dtype);
-  unsigned least = one.mask, most = 0;
+  KeyRange keys;
   std::vector<Word> room;
-  for (const std::size_t c : sample) {
-    for (const Word word : as_words(part(versions_->reference, c), room)) {
-      const auto key = static_cast<unsigned>(word >> one.shift & one.mask);
-      least = std::min(least, key);
-      most = std::max(most, key);
-    }
-  }
-  rules_.classes = finest_classes(one, std::min(least, most), most);
+  for (const std::size_t c : sample)
+    delta::note_keys(as_words(part(versions_->reference, c), room), one, keys);
+  rules_.classes = finest_classes(one, std::min(keys.least, keys.most), keys.most);
 }
 
 template <typename Word>

@@ -12,6 +12,7 @@
 #include "base/buffer.h"
 #include "base/bytes.h"
 #include "stages/delta/classes.h"
+#include "stages/delta/flags.h"
 #include "stages/delta/law.h"
 #include "stages/delta/order.h"
 
@@ -24,7 +25,14 @@ struct Rules {
   std::vector<Law> laws;  ///< one a class
 };
 
-inline constexpr unsigned kStepSlack = 16;  ///< steps behind those of a chunk, not to be used
+inline constexpr unsigned kStepSlack = 64;  ///< steps behind those of a chunk, not to be used
+
+/// Returns working memory for `count` steps and kStepSlack others.
+template <typename Word>
+Word* grown(std::vector<Word>& memory, std::size_t count) {
+  if (memory.size() < count + kStepSlack) memory.resize(count + kStepSlack);
+  return memory.data();
+}
 
 /// The changes of a chunk, class by class; keeps its memory.
 template <typename Word>
@@ -42,7 +50,7 @@ class Changes {
     ranks_[at] = rank;
     steps_[at] = step;
   }
-  /// Among the chunk's elements of the class, ascending.
+  /// Among the chunk's elements of the class, ascending. Dense chunks do without them.
   std::uint16_t* ranks(unsigned c) noexcept { return ranks_.data() + first_[c]; }
   const std::uint16_t* ranks(unsigned c) const noexcept { return ranks_.data() + first_[c]; }
   /// What is added to the orders of the elements, modulo 2^B.
@@ -55,6 +63,8 @@ class Changes {
   std::vector<Word> steps_;
 };
 
+/// Both coders take a chunk with few changes change by change, and a dense one by sorting all its
+/// elements into their classes. The bits are the same either way.
 template <typename Word>
 class ChunkEncoder {
  public:
@@ -69,16 +79,21 @@ class ChunkEncoder {
 
  private:
   template <typename AnyLoops>
-  bool compare_by(std::span<const Word> reference, std::span<const Word> result,
-                  const Rules& rules);
+  void compare_sparse(std::span<const Word> reference, std::span<const Word> result,
+                      bool is_signed_magnitude);
+  void compare_dense(std::span<const Word> reference, std::span<const Word> result,
+                     bool is_signed_magnitude);
   void encode_class(const Law& law, unsigned c, BitWriter& out);
   std::uint64_t bound(const Law& law, unsigned c) const;
 
   ClassMap<Word> map_;
   Changes<Word> changes_;
-  std::vector<std::uint16_t> places_;  ///< of changes in the chunk
-  std::vector<std::uint16_t> asked_;   ///< changes of a class that a question is asked of
-  std::vector<std::uint16_t> yes_;     ///< of these by their place among them
+  bool is_dense_ = false;
+  std::vector<std::uint16_t> places_;      ///< of the changes in a sparse chunk
+  std::array<Bitmap, kMaxClasses> moved_;  ///< of a dense one: which elements of a class change
+  std::vector<Word> sizes_;                ///< of the changes that a question is asked of
+  Bitmap answers_;
+  FlagCoder flags_;
   Buffer stream_;
 };
 
@@ -90,15 +105,17 @@ class ChunkDecoder {
   std::optional<std::uint32_t> apply(const Rules& rules, ByteSpan bits, std::span<Word> elements);
 
  private:
-  bool read_class(const Law& law, BitReader& in, unsigned c);
-  std::optional<std::uint32_t> read_questions(const Law& law, BitReader& in, unsigned c);
-  std::uint64_t read_rests(const Law& law, BitReader& in, unsigned c, std::uint32_t asked);
-  void change(std::span<Word> elements, bool is_signed_magnitude) noexcept;
+  bool read_sparse(const Law& law, BitReader& in, unsigned c);
+  bool read_dense(const Law& law, BitReader& in, unsigned c);
+  bool read_steps(const Law& law, BitReader& in, std::uint32_t count, Word* steps);
+  void change_sparse(std::span<Word> elements, bool is_signed_magnitude) noexcept;
+  void change_dense(std::span<Word> elements, bool is_signed_magnitude) noexcept;
 
   ClassMap<Word> map_;
-  Changes<Word> changes_;
-  std::vector<std::uint16_t> asked_;  ///< changes of a class that a question is asked of
-  std::vector<std::uint16_t> yes_;    ///< of these by their place among them
+  Changes<Word> changes_;  ///< In a dense chunk, every element has a step, which may be 0.
+  std::array<Bitmap, kMaxDepth + 1> answers_;  ///< by question
+  std::array<std::vector<Word>, 3> scratch_;
+  FlagCoder flags_;
 };
 
 }  // namespace gradwire::delta

@@ -1,6 +1,7 @@
 #include <algorithm>
 #include <bit>
 
+#include "base/simd/compact.h"
 #include "stages/delta/chunk.h"
 #include "stages/delta/places.h"
 #include "stages/delta/rest.h"
@@ -21,100 +22,125 @@ void add_steps(std::span<const std::uint16_t> places, const Word* steps, bool is
 
 /// Sizes become steps. Up to kStepSlack others behind them do, too.
 template <typename Word>
-void read_signs(BitReader& in, Word* steps, std::uint32_t count) noexcept {
-  constexpr unsigned kLanes = 8 * sizeof(Word) < kStepSlack ? 8 * sizeof(Word) : kStepSlack;
+void read_signs(BitReader in, Word* steps, std::uint32_t count) noexcept {
+  // Each lane gets the byte or the word that has its sign, and tests its own bit of that.
+  constexpr unsigned kLanes = sizeof(Word) == 1 ? 16 : 32 / sizeof(Word);
   using Words [[gnu::vector_size(kLanes * sizeof(Word))]] = Word;
+  using Halves [[gnu::vector_size(16)]] = std::uint64_t;
   Words bits;
-  for (unsigned i = 0; i < kLanes; ++i) bits[i] = static_cast<Word>(Word{1} << i);
-  for (std::uint32_t k = 0; k < count; k += kLanes) {
-    const Words signs = Words{} + static_cast<Word>(in.get(std::min(count - k, kLanes)));
-    Words some;
-    std::memcpy(&some, steps + k, sizeof some);
-    some = (signs & bits) == bits ? -some : some;
-    std::memcpy(steps + k, &some, sizeof some);
+  for (unsigned i = 0; i < kLanes; ++i)
+    bits[i] = static_cast<Word>(Word{1} << i % (8 * sizeof(Word)));
+  constexpr unsigned kAtOnce = 48;
+  for (std::uint32_t first = 0; first < count; first += kAtOnce) {
+    std::uint64_t all = in.get(std::min(count - first, kAtOnce));
+    GRADWIRE_UNROLL
+    for (unsigned k = 0; k < kAtOnce; k += kLanes, all >>= kLanes) {
+      Words signs = Words{} + static_cast<Word>(all), some;
+      if constexpr (sizeof(Word) == 1)
+        signs = reinterpret_cast<Words>(Halves{all & 255, all >> 8 & 255} * 0x0101010101010101);
+      std::memcpy(&some, steps + first + k, sizeof some);
+      some = (signs & bits) == bits ? -some : some;
+      std::memcpy(steps + first + k, &some, sizeof some);
+    }
   }
 }
 
-/// Whether sizes of `least` and a rest up to `most` more are such of steps; all but a few are
-/// small.
 template <typename Word>
-bool are_steps(BitReader signs, const Word* steps, std::uint32_t count, unsigned least,
-               std::uint64_t most) noexcept {
-  if (most < static_cast<Word>(kSign<Word> - least)) return true;
-  if (most > kSign<Word>) return false;
-  for (std::uint32_t k = 0; k < count; ++k) {
-    const bool negative = signs.get(1);
-    const auto size = static_cast<Word>(negative ? -steps[k] : steps[k]);
-    if (!is_step(Step<Word>{size, negative})) return false;
+bool any_below(std::span<Word> sizes, Word least) noexcept {
+  Word smallest = least;
+  for (const Word size : sizes) smallest = std::min(smallest, size);
+  return smallest < least;
+}
+
+/// Whether each size, none of which is 0, is that of a step with its sign.
+template <typename Word>
+bool are_steps(BitReader signs, const Word* sizes, std::uint32_t count) noexcept {
+  for (; count > 0; sizes += kBlock, signs.skip(kBlock)) {
+    const std::size_t n = std::min<std::size_t>(count, kBlock);
+    count -= static_cast<std::uint32_t>(n);
+    Word any = 0;
+    for (std::size_t k = 0; k < kBlock; ++k) any |= sizes[k];
+    BitReader in = signs;
+    for (std::size_t k = 0; k < n && any >= kSign<Word>; ++k)
+      if (!is_step(Step<Word>{sizes[k], in.get(1) != 0})) return false;
   }
   return true;
 }
 
+/// Puts steps that are sorted by class in the order of their elements, and then adds them.
+template <typename Word>
+void add_sorted_steps(const ClassMap<Word>& map, const Word* sorted, bool is_signed_magnitude,
+                      Word* steps, std::span<Word> elements) noexcept {
+  map.visit_sorted(elements.size(), [=](std::size_t i, std::size_t at) { steps[i] = sorted[at]; });
+  for (std::size_t i = 0; i < elements.size(); ++i) {
+    const auto order = static_cast<Word>(ordered(elements[i], is_signed_magnitude) + steps[i]);
+    elements[i] = ordered(order, is_signed_magnitude);
+  }
+}
+
 }  // namespace
 
-/// Sizes as far as the questions tell. Returns how many were always answered by yes; they are what
-/// `asked_` has.
+/// Reads what follows the first question. It may write kStepSlack other steps behind these.
 template <typename Word>
-std::optional<std::uint32_t> ChunkDecoder<Word>::read_questions(const Law& law, BitReader& in,
-                                                                unsigned c) {
-  const auto count = read_runs(in, map_.total(c), law.codes[0], changes_.ranks(c));
-  if (!count) return std::nullopt;
-  changes_.set_count(c, *count);
-  std::fill_n(changes_.steps(c), *count, Word{1});
-  if (asked_.size() < *count + kRunSlack) {
-    asked_.resize(*count + kRunSlack);
-    yes_.resize(*count + kRunSlack);
+bool ChunkDecoder<Word>::read_steps(const Law& law, BitReader& in, std::uint32_t count,
+                                    Word* steps) {
+  if (count == 0) return true;
+  std::uint32_t asked = count;
+  unsigned depth = 0;
+  while (depth < law.depth && asked > 0) {
+    ++depth;
+    if (!flags_.read(in, asked, law.codes[depth], answers_[depth])) return false;
+    asked = static_cast<std::uint32_t>(answers_[depth].count());
   }
-  std::uint32_t asked = *count;
-  if (law.rest_bits != kNoRest || law.depth > 0)
-    for (std::uint32_t k = 0; k < asked; ++k) asked_[k] = static_cast<std::uint16_t>(k);
-  for (unsigned j = 1; j <= law.depth; ++j) {
-    const auto yes = read_runs(in, asked, law.codes[j], yes_.data());
-    if (!yes) return std::nullopt;
-    asked = *yes;
-    for (std::uint32_t k = 0; k < asked; ++k) {
-      asked_[k] = asked_[yes_[k]];
-      changes_.steps(c)[asked_[k]] = static_cast<Word>(j + 1);
-    }
-  }
-  return asked;
-}
-
-template <typename Word>
-bool ChunkDecoder<Word>::read_class(const Law& law, BitReader& in, unsigned c) {
-  const auto asked = read_questions(law, in, c);
-  if (!asked) return false;
-  Word* const steps = changes_.steps(c);
   BitReader signs = in;
-  in.skip(changes_.count(c));
-  const std::uint64_t most = law.rest_bits == kNoRest ? 0 : read_rests(law, in, c, *asked);
-  const BitReader before_signs = signs;
-  read_signs(signs, steps, changes_.count(c));
-  return !in.overrun() && are_steps(before_signs, steps, changes_.count(c), law.depth + 1, most);
+  in.skip(count);
+  // The sizes behind each question are spread among those that it has settled, from the last on.
+  const auto sizes_behind = [&](unsigned j) {
+    return j == 0 ? steps : grown(scratch_[j % 2], answers_[j].count());
+  };
+  const std::span<Word> largest(sizes_behind(depth), asked);
+  const auto least = static_cast<Word>(depth + 1);
+  std::uint64_t bound = 0;
+  if (law.rest_bits == kNoRest) {
+    std::ranges::fill(largest, least);
+  } else {
+    bound = read_rests(in, law.rest_bits, least, largest);
+  }
+  // A size that has wrapped around is too large, although it looks small.
+  if (in.overrun() || bound >> 1 >= kSign<Word>) return false;
+  const bool may_be_too_large = bound >= static_cast<Word>(kSign<Word> - least);
+  if (may_be_too_large && simd::dispatch([&] { return any_below(largest, least); })) return false;
+  for (unsigned j = depth; j > 0; --j)
+    spread(sizes_behind(j), answers_[j], static_cast<Word>(j), sizes_behind(j - 1));
+  return simd::dispatch([&] {
+    if (may_be_too_large && !are_steps(signs, steps, count)) return false;
+    read_signs(signs, steps, count);
+    return true;
+  });
 }
 
-/// The rest of each size that is larger than the questions tell. Returns the largest one.
 template <typename Word>
-std::uint64_t ChunkDecoder<Word>::read_rests(const Law& law, BitReader& in, unsigned c,
-                                             std::uint32_t asked) {
-  Word* const steps = changes_.steps(c);
-  const unsigned least = law.depth + 1;
-  std::uint64_t most = 0;
-  for (std::uint32_t k = 0; k < asked; ++k) {
-    std::uint16_t* const rests = yes_.data();
-    const std::uint32_t n = read_short_rests(in, asked - k, law.rest_bits, rests);
-    std::uint16_t most_short = 0;
-    for (std::uint32_t i = 0; i < n; ++i) most_short = std::max(most_short, rests[i]);
-    for (std::uint32_t i = 0; i < n; ++i)
-      steps[asked_[k + i]] = static_cast<Word>(least + rests[i]);
-    most = std::max<std::uint64_t>(most, most_short);
-    k += n;
-    if (k == asked) break;
-    const std::uint64_t rest = read_rest(in, law.rest_bits, 8 * sizeof(Word));
-    steps[asked_[k]] = static_cast<Word>(least + rest);
-    most = std::max(most, rest);
+bool ChunkDecoder<Word>::read_sparse(const Law& law, BitReader& in, unsigned c) {
+  if (!law.changes) return true;
+  const auto count = read_runs(in, map_.total(c), law.codes[0], changes_.ranks(c));
+  if (!count) return false;
+  changes_.set_count(c, *count);
+  return read_steps(law, in, *count, changes_.steps(c));
+}
+
+template <typename Word>
+bool ChunkDecoder<Word>::read_dense(const Law& law, BitReader& in, unsigned c) {
+  if (!law.changes) {
+    std::fill_n(changes_.steps(c), map_.total(c), Word{0});
+    return true;
   }
-  return most;
+  Bitmap& moved = answers_[0];
+  if (!flags_.read(in, map_.total(c), law.codes[0], moved)) return false;
+  changes_.set_count(c, static_cast<std::uint32_t>(moved.count()));
+  Word* const steps = grown(scratch_[2], moved.count());
+  if (!read_steps(law, in, changes_.count(c), steps)) return false;
+  spread(steps, moved, Word{0}, changes_.steps(c));
+  return true;
 }
 
 template <typename Word>
@@ -122,19 +148,34 @@ std::optional<std::uint32_t> ChunkDecoder<Word>::apply(const Rules& rules, ByteS
                                                        std::span<Word> elements) {
   map_.build(elements, rules.classes);
   changes_.start(map_);
+  // A change takes some six bits, so this is about every eighth element.
+  const bool is_dense = 10 * bits.size() > elements.size();
   BitReader in(bits);
   for (unsigned c = 0; c < rules.laws.size(); ++c) {
-    if (!rules.laws[c].changes || map_.total(c) == 0) continue;
-    if (!read_class(rules.laws[c], in, c)) return std::nullopt;
+    if (map_.total(c) == 0) continue;
+    const Law& law = rules.laws[c];
+    if (!(is_dense ? read_dense(law, in, c) : read_sparse(law, in, c))) return std::nullopt;
   }
   if (!in.at_exact_end()) return std::nullopt;
-  change(elements, rules.is_signed_magnitude);
+  if (is_dense) {
+    change_dense(elements, rules.is_signed_magnitude);
+  } else {
+    change_sparse(elements, rules.is_signed_magnitude);
+  }
   return changes_.total();
+}
+
+template <typename Word>
+void ChunkDecoder<Word>::change_dense(std::span<Word> elements, bool is_signed_magnitude) noexcept {
+  Word* const steps = grown(scratch_[0], elements.size());
+  simd::dispatch(
+      [&] { add_sorted_steps(map_, changes_.steps(0), is_signed_magnitude, steps, elements); });
 }
 
 /// Region by region, as one stays in the cache for all classes.
 template <typename Word>
-void ChunkDecoder<Word>::change(std::span<Word> elements, bool is_signed_magnitude) noexcept {
+void ChunkDecoder<Word>::change_sparse(std::span<Word> elements,
+                                       bool is_signed_magnitude) noexcept {
   std::array<std::size_t, kMaxClasses> done{};
   for (std::size_t region = 0; region * kBlock < elements.size(); region += kRegion) {
     for (unsigned c = 0; c < kMaxClasses; ++c) {

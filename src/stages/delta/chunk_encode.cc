@@ -2,14 +2,13 @@
 #include <bit>
 
 #include "base/match.h"
+#include "base/simd/compact.h"
 #include "stages/delta/chunk.h"
 #include "stages/delta/rest.h"
 #include "stages/delta/runs.h"
 
 namespace gradwire::delta {
 namespace {
-
-constexpr unsigned kSignsAtOnce = 32;
 
 /// A bit for each of a block's elements that differs.
 template <typename AnyMatch, typename Word>
@@ -99,42 +98,77 @@ struct FastLoops {
 };
 #endif
 
-/// Of the changes that were asked keeps those whose size is over `size`, and puts their places
-/// among all of them into `yes`; returns how many there are.
+/// Whether about every eighth element differs, or more. Only the speed depends on the answer.
 template <typename Word>
-std::uint32_t keep_larger(const Word* steps, unsigned size, std::uint16_t* asked,
-                          std::uint32_t count, std::uint16_t* yes) noexcept {
-  std::uint32_t kept = 0;
-  for (std::uint32_t k = 0; k < count; ++k) {
-    const std::uint16_t change = asked[k];
-    yes[kept] = static_cast<std::uint16_t>(k);
-    asked[kept] = change;
-    kept += step_of(steps[change]).size > size;
+bool looks_dense(std::span<const Word> reference, std::span<const Word> result) noexcept {
+  constexpr std::size_t kStride = 65 * kBlock;
+  std::size_t seen = 0, changed = 0;
+  for (std::size_t i = 0; i + kBlock <= reference.size(); i += kStride, seen += kBlock)
+    changed += std::popcount(changed_mask<Match>(&reference[i], &result[i]));
+  return 8 * changed > seen;
+}
+
+/// Finds the step of every element, and then sorts them by class.
+template <typename Word>
+void sort_steps(const ClassMap<Word>& map, std::span<const Word> reference, const Word* result,
+                bool is_signed_magnitude, Word* steps, Word* sorted) noexcept {
+  for (std::size_t i = 0; i < reference.size(); ++i) {
+    steps[i] = static_cast<Word>(ordered(result[i], is_signed_magnitude) -
+                                 ordered(reference[i], is_signed_magnitude));
   }
-  return kept;
+  map.visit_sorted(reference.size(), [=](std::size_t i, std::size_t at) { sorted[at] = steps[i]; });
 }
 
 template <typename Word>
-void write_signs(std::span<const Word> steps, BitWriter& to) noexcept {
-  BitWriter out = to;
-  while (!steps.empty()) {
-    const auto n = static_cast<unsigned>(std::min<std::size_t>(steps.size(), kSignsAtOnce));
-    std::uint64_t bits = 0;
-    for (unsigned i = n; i-- > 0;) bits = bits << 1 | step_of(steps[i]).negative;
-    out.put(bits, n);
-    steps = steps.subspan(n);
-  }
-  to = out;
+void find_sizes(std::span<const Word> steps, Word* sizes) noexcept {
+  for (std::size_t k = 0; k < steps.size(); ++k) sizes[k] = step_of(steps[k]).size;
 }
 
-/// What the sizes are over `told`.
+/// Flags the values that exceed `bound`. It reads up to kStepSlack others behind them.
 template <typename Word>
-void write_rests(const Word* steps, std::span<const std::uint16_t> asked, unsigned told,
-                 unsigned low_bits, BitWriter& to) noexcept {
-  BitWriter out = to;  // whose bytes may not be taken for its own
-  for (const std::uint16_t change : asked)
-    write_rest(step_of(steps[change]).size - told, low_bits, 8 * sizeof(Word), out);
-  to = out;
+void mark_larger(const Word* values, std::size_t count, Word bound, Bitmap& flags) {
+  flags.assign(count, [&](std::span<std::uint64_t> words) {
+    simd::dispatch([=] {
+      for (std::size_t w = 0; w * kBlock < count; ++w) {
+        std::array<std::uint8_t, kBlock> is_small;
+        for (std::size_t i = 0; i < kBlock; ++i)
+          is_small[i] = values[w * kBlock + i] <= bound ? UINT8_MAX : 0;
+        words[w] = match_mask(is_small.data(), 0);
+      }
+    });
+  });
+}
+
+/// Does what SizeCounts::note does for each step, by loops that can be vectorized.
+template <typename Word>
+SizeCounts count_sizes(std::span<const Word> steps) noexcept {
+  constexpr std::uint8_t kLast = kMaxDepth + 2;
+  constexpr std::size_t kBatch = 224;  // whose counts fit in a byte
+  using Sum = std::conditional_t<sizeof(Word) <= 2, std::uint32_t, std::uint64_t>;
+  SizeCounts counts;
+  for (; steps.size() >= kBatch; steps = steps.subspan(kBatch)) {
+    std::array<std::uint8_t, kBatch> clamped;
+    Sum sum = 0;
+    Word most = 0;
+    for (std::size_t i = 0; i < kBatch; ++i) {
+      const Word size = step_of(steps[i]).size;
+      clamped[i] = static_cast<std::uint8_t>(std::min<Word>(size, kLast));
+      sum += sizeof(Word) < 8
+                 ? size
+                 : static_cast<Sum>(std::min<std::uint64_t>(size, LawCounts::kMostSummed));
+      most = std::max(most, size);
+    }
+    counts.sum += sum;
+    counts.most = std::max<std::uint64_t>(counts.most, most);
+    for (std::uint8_t size = 1; size <= kLast; ++size) {
+      std::uint8_t equal = 0;
+      for (const std::uint8_t each : clamped)
+        equal = static_cast<std::uint8_t>(equal + (each == size));
+      counts.of[size] += equal;
+    }
+  }
+  for (const Word step : steps) counts.note(step_of(step).size);
+  return counts;
 }
 
 }  // namespace
@@ -142,24 +176,44 @@ void write_rests(const Word* steps, std::span<const std::uint16_t> asked, unsign
 template <typename Word>
 bool ChunkEncoder<Word>::compare(std::span<const Word> reference, std::span<const Word> result,
                                  const Rules& rules) {
+  map_.build(reference, rules.classes);
+  changes_.start(map_);
+  is_dense_ = looks_dense(reference, result);
+  if (is_dense_) {
+    compare_dense(reference, result, rules.is_signed_magnitude);
 #ifdef GRADWIRE_HAS_AVX2
-  if (simd::target() == simd::Target::avx2)
-    return compare_by<FastLoops<Word>>(reference, result, rules);
+  } else if (simd::target() == simd::Target::avx2) {
+    compare_sparse<FastLoops<Word>>(reference, result, rules.is_signed_magnitude);
 #endif
-  return compare_by<Loops<Word>>(reference, result, rules);
+  } else {
+    compare_sparse<Loops<Word>>(reference, result, rules.is_signed_magnitude);
+  }
+  return changes_.total() > 0;
 }
 
 template <typename Word>
 template <typename AnyLoops>
-bool ChunkEncoder<Word>::compare_by(std::span<const Word> reference, std::span<const Word> result,
-                                    const Rules& rules) {
+void ChunkEncoder<Word>::compare_sparse(std::span<const Word> reference,
+                                        std::span<const Word> result, bool is_signed_magnitude) {
   places_.resize(reference.size() + kPlacesAtOnce);
-  map_.build(reference, rules.classes);
   const std::size_t count = AnyLoops::find(reference, result, places_.data());
-  changes_.start(map_);
   AnyLoops::sort(map_, {places_.data(), count}, reference.data(), result.data(),
-                 rules.is_signed_magnitude, changes_);
-  return count > 0;
+                 is_signed_magnitude, changes_);
+}
+
+template <typename Word>
+void ChunkEncoder<Word>::compare_dense(std::span<const Word> reference,
+                                       std::span<const Word> result, bool is_signed_magnitude) {
+  Word* const steps = grown(sizes_, reference.size());
+  simd::dispatch([&] {
+    sort_steps(map_, reference, result.data(), is_signed_magnitude, steps, changes_.steps(0));
+  });
+  for (unsigned c = 0; c < kMaxClasses; ++c) {
+    if (map_.total(c) == 0) continue;
+    mark_larger(changes_.steps(c), map_.total(c), Word{0}, moved_[c]);
+    if (!moved_[c].is_full()) compact(changes_.steps(c), moved_[c], changes_.steps(c));
+    changes_.set_count(c, static_cast<std::uint32_t>(moved_[c].count()));
+  }
 }
 
 template <typename Word>
@@ -170,9 +224,8 @@ std::uint32_t ChunkEncoder<Word>::changed() const noexcept {
 template <typename Word>
 void ChunkEncoder<Word>::count(std::span<LawCounts> counts) const {
   for (unsigned c = 0; c < counts.size(); ++c) {
-    SizeCounts sizes;
-    for (const Word step : std::span(changes_.steps(c), changes_.count(c)))
-      sizes.note(step_of(step).size);
+    const std::span<const Word> steps(changes_.steps(c), changes_.count(c));
+    const SizeCounts sizes = simd::dispatch([&] { return count_sizes(steps); });
     counts[c].add(sizes.law_counts(map_.total(c)));
   }
 }
@@ -195,19 +248,26 @@ template <typename Word>
 void ChunkEncoder<Word>::encode_class(const Law& law, unsigned c, BitWriter& out) {
   const std::uint32_t count = changes_.count(c);
   const Word* const steps = changes_.steps(c);
-  write_runs({changes_.ranks(c), count}, map_.total(c), law.codes[0], out);
-  asked_.resize(std::max<std::size_t>(asked_.size(), count));
-  yes_.resize(asked_.size());
-  for (std::uint32_t k = 0; k < count; ++k) asked_[k] = static_cast<std::uint16_t>(k);
-  std::uint32_t asked = count;
-  for (unsigned j = 1; j <= law.depth; ++j) {
-    const std::uint32_t yes = keep_larger(steps, j, asked_.data(), asked, yes_.data());
-    write_runs({yes_.data(), yes}, asked, law.codes[j], out);
-    asked = yes;
+  if (is_dense_) {
+    flags_.write(moved_[c], law.codes[0], out);
+  } else {
+    write_runs({changes_.ranks(c), count}, map_.total(c), law.codes[0], out);
   }
-  write_signs(std::span<const Word>(steps, count), out);
+  if (count == 0) return;
+  Word* const sizes = grown(sizes_, count);
+  simd::dispatch([=] { find_sizes<Word>({steps, count}, sizes); });
+  std::size_t asked = count;
+  for (unsigned j = 1; j <= law.depth && asked > 0; ++j) {
+    mark_larger(sizes, asked, static_cast<Word>(j), answers_);
+    flags_.write(answers_, law.codes[j], out);
+    compact(sizes, answers_, sizes);
+    asked = answers_.count();
+  }
+  mark_larger(steps, count, static_cast<Word>(kSign<Word> - 1), answers_);
+  flags_.write(answers_, {.low_bits = 0, .rare = false},
+               out);  // This code is the flags themselves.
   if (law.rest_bits != kNoRest)
-    write_rests(steps, {asked_.data(), asked}, law.depth + 1, law.rest_bits, out);
+    write_rests<Word>({sizes, asked}, static_cast<Word>(law.depth + 1), law.rest_bits, out);
 }
 
 template <typename Word>

@@ -92,6 +92,20 @@ ClassRule finest_classes(ClassRule rule, unsigned least_key, unsigned most_key) 
 }
 
 template <typename Word>
+void note_keys(std::span<const Word> elements, const ClassRule& rule, KeyRange& range) noexcept {
+  const Word field = cut_of<Word>(rule).field;
+  simd::dispatch([&] {
+    Word least = field, most = 0;
+    for (const Word element : elements) {
+      least = std::min<Word>(least, element & field);
+      most = std::max<Word>(most, element & field);
+    }
+    range.least = std::min(range.least, static_cast<unsigned>(least >> rule.shift));
+    range.most = std::max(range.most, static_cast<unsigned>(most >> rule.shift));
+  });
+}
+
+template <typename Word>
 void ClassMap<Word>::build_strips(const Word* reference, const ClassRule& rule, std::size_t first,
                                   std::size_t strips, ClassCounts& passed) noexcept {
   const Cut<Word> cut = cut_of<Word>(rule);
@@ -124,6 +138,11 @@ void ClassMap<Word>::build(std::span<const Word> reference, const ClassRule& rul
     totals_[c] = static_cast<std::uint16_t>(all[c] - least) + least;
   }
 }
+
+template void note_keys(std::span<const std::uint8_t>, const ClassRule&, KeyRange&);
+template void note_keys(std::span<const std::uint16_t>, const ClassRule&, KeyRange&);
+template void note_keys(std::span<const std::uint32_t>, const ClassRule&, KeyRange&);
+template void note_keys(std::span<const std::uint64_t>, const ClassRule&, KeyRange&);
 
 template class ClassMap<std::uint8_t>;
 template class ClassMap<std::uint16_t>;

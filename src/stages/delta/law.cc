@@ -16,27 +16,6 @@ double run_cost(double flags, double rare, unsigned low_bits) {
   return rare * (1 + low_bits + on / (1 - on));
 }
 
-/// Of a sample at least one flag of each value is expected elsewhere.
-RunCode fit_run(std::uint64_t flags, std::uint64_t set, bool is_sample) {
-  RunCode code{0, set <= flags - set};
-  const auto all = static_cast<double>(flags);
-  const std::uint64_t seen = code.rare ? set : flags - set;
-  const auto rare = static_cast<double>(is_sample ? std::max<std::uint64_t>(seen, 1) : seen);
-  double best = run_cost(all, rare, 0);
-  while (code.low_bits < kMaxLowBits) {
-    const double next = run_cost(all, rare, code.low_bits + 1);
-    if (next >= best) break;
-    best = next;
-    ++code.low_bits;
-  }
-  return code;
-}
-
-double run_cost(const RunCode& code, std::uint64_t flags, std::uint64_t set) {
-  return run_cost(static_cast<double>(flags), static_cast<double>(code.rare ? set : flags - set),
-                  code.low_bits);
-}
-
 /// Flags that the question j is asked of.
 std::uint64_t asked(const LawCounts& counts, unsigned j) {
   return j == 0 ? counts.elements : counts.above[j - 1];
@@ -77,6 +56,26 @@ double total_cost(const Law& law, const LawCounts& counts, const QuestionCosts& 
 }
 
 }  // namespace
+
+RunCode fit_run(std::uint64_t flags, std::uint64_t set, bool is_sample) {
+  RunCode code{0, set <= flags - set};
+  const auto all = static_cast<double>(flags);
+  const std::uint64_t seen = code.rare ? set : flags - set;
+  const auto rare = static_cast<double>(is_sample ? std::max<std::uint64_t>(seen, 1) : seen);
+  double best = run_cost(all, rare, 0);
+  while (code.low_bits < kMaxLowBits) {
+    const double next = run_cost(all, rare, code.low_bits + 1);
+    if (next >= best) break;
+    best = next;
+    ++code.low_bits;
+  }
+  return code;
+}
+
+double run_cost(const RunCode& code, std::uint64_t flags, std::uint64_t set) {
+  return run_cost(static_cast<double>(flags), static_cast<double>(code.rare ? set : flags - set),
+                  code.low_bits);
+}
 
 void LawCounts::add(const LawCounts& other) noexcept {
   elements += other.elements;

@@ -70,6 +70,10 @@ struct SizeCounts {
   LawCounts law_counts(std::uint64_t elements) const noexcept;
 };
 
+/// Of a sample at least one flag of each value is expected elsewhere.
+RunCode fit_run(std::uint64_t flags, std::uint64_t set, bool is_sample);
+/// Bits that the code makes of these flags, about.
+double run_cost(const RunCode& code, std::uint64_t flags, std::uint64_t set);
 /// Bits that a law makes of what was counted, about.
 double cost(const Law& law, const LawCounts& counts);
 /// The cheapest law; one that can tell any change if `is_sample`, as others may be larger.

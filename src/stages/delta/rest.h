@@ -5,6 +5,7 @@
 
 #include <bit>
 #include <cstdint>
+#include <span>
 
 #include "stages/delta/codes.h"
 
@@ -55,8 +56,14 @@ inline std::uint64_t read_rest(BitReader& in, unsigned low_bits, unsigned width)
   return std::uint64_t{ones} << low_bits | get_wide(in, low_bits);
 }
 
-/// Reads numbers while their codes are short, at most `count`; returns how many.
-std::uint32_t read_short_rests(BitReader& in, std::uint32_t count, unsigned low_bits,
-                               std::uint16_t* rests) noexcept;
+/// Writes by how much each size exceeds `least`.
+template <typename Word>
+void write_rests(std::span<const Word> sizes, Word least, unsigned low_bits,
+                 BitWriter& out) noexcept;
+
+/// The inverse, modulo 2^B. Returns the bitwise OR of the rests, which bounds each of them.
+template <typename Word>
+std::uint64_t read_rests(BitReader& in, unsigned low_bits, Word least,
+                         std::span<Word> sizes) noexcept;
 
 }  // namespace gradwire::delta
