@@ -9,10 +9,16 @@
 namespace gradwire::delta {
 namespace {
 
-/// A further question must save this much for each of its answers. Bytes have such short codes that
-/// a higher price would show in their size.
-constexpr double bits_per_answer(unsigned width) { return width == 8 ? 0.005 : 0.02; }
+/// A further question must save the bits of its code's parameters, and pay for its time. That grows
+/// with its answers, and more so with their bits. Steps of bytes consist of little but answers, so
+/// they get a lower price.
+double price_of_question(std::uint64_t answers, double bits, unsigned width) noexcept {
+  const double time = 0.002 * static_cast<double>(answers) + 0.012 * bits;
+  return law_bits(1) - law_bits(0) + (width == 8 ? time / 3 : time);
+}
 
+/// If all steps are larger than this, no chain of questions takes a noticeable part of them.
+constexpr std::uint64_t kBeyondQuestions = 1024;
 /// Sizes below 2^kExactBits have a bucket each, and every further octave has half as many.
 constexpr unsigned kExactBits = 4;
 
@@ -77,8 +83,8 @@ Law SizeHistogram::fit(unsigned width) const {
       larger = larger.subspan(1);
     }
     law.codes[law.depth] = fit_run(asked, above, true);
-    questions += run_cost(law.codes[law.depth], asked, above);
-    if (law.depth > 0) questions += bits_per_answer(width) * static_cast<double>(asked);
+    const double answers = run_cost(law.codes[law.depth], asked, above);
+    questions += answers + price_of_question(asked, answers, width);
     const RestFit rest = law.depth == 0
                              ? fit_rests(larger, 1, 0, widest, width)
                              : fit_rests(larger, law.depth + 1, std::max(law.rest_bits, 1U) - 1,
@@ -89,7 +95,7 @@ Law SizeHistogram::fit(unsigned width) const {
       least = bits;
       best = law;
     }
-    if (larger.empty() || larger.front().size > kMaxDepth) break;
+    if (larger.empty() || larger.front().size > kBeyondQuestions) break;
     asked = above;
   }
   return best;
