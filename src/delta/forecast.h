@@ -24,7 +24,7 @@ inline constexpr Sampling kRoughSampling{
 };
 /// This is enough to fit the rules. For smaller tensors, write_body's fit gives shorter ones.
 inline constexpr Sampling kFineSampling{
-    .least_elements = 16384,
+    .least_elements = 32768,
     .elements_per_piece = 256,
     .least_pieces = 1024,
     .most_pieces = 8192,
