@@ -7,7 +7,7 @@ set(CMAKE_CROSSCOMPILING_EMULATOR qemu-aarch64-static -L /usr/aarch64-linux-gnu)
 # Used header-only, so that of the building machine serves.
 file(GLOB fmt_DIR /usr/lib/*/cmake/fmt)
 # So do its headers of OpenSSL, of which Debian keeps two in a folder for the architecture.
-file(GLOB openssl_configuration /usr/include/*/openssl/opensslconf.h)
+file(GLOB openssl_configuration /usr/include/*-linux-gnu/openssl/opensslconf.h)
 if(openssl_configuration MATCHES "^(/usr/include/[^/]+)/")
   set(CMAKE_CXX_FLAGS_INIT "-idirafter ${CMAKE_MATCH_1}")
 endif()
