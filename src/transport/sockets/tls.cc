@@ -24,7 +24,6 @@ void* openssl_function(const char* name) {
 }
 
 /// Stands for the function of that name, with the type that the headers declare.
-// NOLINTNEXTLINE(cppcoreguidelines-macro-usage): It needs the name both as text and for its type.
 #define GRADWIRE_OPENSSL(name)                                                                  \
   [] {                                                                                          \
     static auto* const function = reinterpret_cast<decltype(&(name))>(openssl_function(#name)); \
