@@ -11,7 +11,7 @@
 #include "io/errors.h"
 #include "io/progress.h"
 #include "io/store_files.h"
-#include "store/version_store.h"
+#include "store/folder_store.h"
 
 namespace gradwire::cli {
 namespace {
@@ -54,7 +54,7 @@ void checkout(const CheckoutFlags& flags) try {
   if (is_same_file(output.output, flags.folder))
     fail(ErrorKind::invalid_argument, "-o names the store itself");
   refuse_store_file({.path = output.output, .follows_link = true});
-  VersionStore store(flags.folder);
+  FolderStore store(flags.folder);
   store.open();
   std::optional<Progress> progress;
   UpdateRequest request;
@@ -64,7 +64,6 @@ void checkout(const CheckoutFlags& flags) try {
   request.version = flags.version;
   request.threads = thread_count(flags.threads);
   request.may_replace = output.force;
-  request.fetch = store.fetcher();
   request.parse_local = parse_local_file;
   request.may_drop_tensors = true;
   request.write_other_file = [&](const FrameFile& frame) {
@@ -81,7 +80,7 @@ void checkout(const CheckoutFlags& flags) try {
     print_written(path, bytes, output.quiet);
   };
   const bool may_continue = !flags.from.empty() || std::filesystem::exists(output.output);
-  const UpdateResult result = update_checkpoint(store.index(), request);
+  const UpdateResult result = update_checkpoint(store, request);
   if (output.quiet || is_standard_stream(output.output)) return;
   if (result.is_part_of_folder)
     print("wrote the weights only; -o FOLDER/ restores every file of this version\n");

@@ -11,8 +11,8 @@
 #include "io/input_bytes.h"
 #include "io/paths.h"
 #include "io/text.h"
+#include "store/folder_store.h"
 #include "store/version_list.h"
-#include "store/version_store.h"
 
 namespace gradwire::cli {
 namespace {

@@ -3,13 +3,13 @@
 
 #include "commands/commands.h"
 #include "io/errors.h"
-#include "store/version_store.h"
+#include "store/folder_store.h"
 
 namespace gradwire::cli {
 
 int run_prune(const PruneFlags& flags) {
   return guarded(flags.folder, [&] {
-    VersionStore store(flags.folder);
+    FolderStore store(flags.folder);
     store.open();
     const versioning::FolderLock lock(flags.folder);
     const std::size_t removed = store.index().prune(flags.keep);

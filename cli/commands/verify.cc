@@ -6,13 +6,13 @@
 #include "commands/commands.h"
 #include "commands/options.h"
 #include "files/formats/frame_file.h"
+#include "files/versions/verification.h"
 #include "formats/shards.h"
 #include "io/errors.h"
 #include "io/input_bytes.h"
 #include "io/progress.h"
 #include "io/text.h"
-#include "store/verify_store.h"
-#include "store/version_store.h"
+#include "store/folder_store.h"
 
 namespace gradwire::cli {
 namespace {
@@ -42,6 +42,21 @@ void verify_frame(const InputFile& file, const InputBytes& input, const FrameFil
                     has_checksums ? "checksums match" : "decodes, but carries no checksums"));
 }
 
+int verify_folder(const std::string& folder, const DecompressOptions& options, bool is_quiet) {
+  std::vector<Error> errors;
+  const int code = guarded(folder, [&] {
+    FolderStore store(folder);
+    store.open();
+    errors = verify_store(store, options);
+    if (is_quiet || !errors.empty()) return;
+    const std::vector<VersionFile> files = store.files();
+    print(fmt::format("{}: ok, {} versions, {} files\n", printable(folder),
+                      versions_of(files).size(), files.size()));
+  });
+  for (const Error& error : errors) report(folder, error.what());
+  return errors.empty() ? code : exit_code(errors.front().kind());
+}
+
 }  // namespace
 
 int run_verify(const VerifyFlags& flags) {
@@ -53,7 +68,7 @@ int run_verify(const VerifyFlags& flags) {
       files.push_back(path);
       continue;
     }
-    const int code = verify_store(path, options, flags.quiet);
+    const int code = verify_folder(path, options, flags.quiet);
     if (store_code == kExitOk) store_code = code;
   }
   const InputSet inputs = find_inputs(files, Select::archives);

@@ -4,23 +4,15 @@
 
 #include "io/errors.h"
 #include "io/text.h"
-#include "store/version_store.h"
+#include "store/folder_store.h"
 
 namespace gradwire::cli {
 
 std::vector<ListedVersion> list_versions(const std::string& folder) {
-  VersionStore store(folder);
+  FolderStore store(folder);
   store.open();
-  std::optional<std::vector<VersionFile>> files;
-  for (int attempt = 1; !files; ++attempt) {
-    try {
-      files = store.index().files();
-    } catch (const Error&) {  // a writer may have replaced a page of the manifest
-      if (attempt == kReadAttempts || !store.index().refresh()) throw;
-    }
-  }
   std::vector<ListedVersion> versions;
-  for (const VersionFile& file : *files) {
+  for (const VersionFile& file : store.files()) {
     if (versions.empty() || versions.back().number != file.version) versions.emplace_back();
     ListedVersion& version = versions.back();
     version.number = file.version;

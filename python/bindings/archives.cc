@@ -371,26 +371,6 @@ OwnedBytes finish(ArchiveWriter& writer) {
   return to_array(std::move(frame));
 }
 
-OwnedBytes drain(ArchiveWriter& writer) {
-  std::vector<std::uint8_t> bodies;
-  {
-    const nb::gil_scoped_release released;
-    writer.drain(bodies);
-  }
-  return to_array(std::move(bodies));
-}
-
-/// What goes before and after everything that was drained.
-std::pair<OwnedBytes, OwnedBytes> finish_drained(ArchiveWriter& writer) {
-  std::vector<std::uint8_t> front;
-  std::vector<std::uint8_t> back;
-  {
-    const nb::gil_scoped_release released;
-    writer.finish_drained(front, back);
-  }
-  return {to_array(std::move(front)), to_array(std::move(back))};
-}
-
 }  // namespace
 
 void bind_archives(nb::module_& module) {
@@ -405,8 +385,6 @@ void bind_archives(nb::module_& module) {
       .def("add_delta", &add_delta, "name"_a, "data"_a.noconvert(), "dtype"_a, "shape"_a,
            "reference"_a.noconvert(), "error"_a)
       .def("size", &ArchiveWriter::size)
-      .def("drain", &drain)
-      .def("finish_drained", &finish_drained)
       .def("finish", &finish);
   nb::class_<HeldArchive>(module, "ArchiveReader")
       .def(nb::init<InputBytes, std::uint64_t, int>(), "frame"_a.noconvert(), "max_output"_a,

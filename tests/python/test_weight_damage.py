@@ -12,6 +12,7 @@ from typing import Any
 import gradwire
 import pytest
 import xxhash
+from cli_testing import model, run
 from gradwire._weights.backends import FolderStore
 from weight_versions import VERSIONS, assert_same, blank, publish_all, step
 
@@ -200,6 +201,19 @@ def test_a_file_of_another_version_is_refused_whoever_wrote_the_manifest(tmp_pat
         subscriber.update(held)
     assert_same(held, VERSIONS[1])
     assert "version 2: " in subscriber.verify()[0]
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+def test_a_base_that_does_not_decode_leads_to_an_anchor(tmp_path: Path, is_command: bool) -> None:
+    publish_all(store := tmp_path / "store", VERSIONS[:3])
+    replace_delta_2(store)
+    if is_command:
+        (source := tmp_path / "w.safetensors").write_bytes(model(VERSIONS[3]))
+        run("delta", "--chain", store, source)
+    else:
+        gradwire.WeightPublisher(store).publish(3, VERSIONS[3])
+    assert [path.name for path in store.glob("00000003*")] == ["00000003.anchor.gw"]
+    assert_same(gradwire.WeightSubscriber(store).checkout(), VERSIONS[3])
 
 
 def test_a_checkpoint_names_a_delta_that_does_not_decode_and_stays(tmp_path: Path) -> None:

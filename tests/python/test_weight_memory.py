@@ -2,13 +2,11 @@
 
 import sys
 from pathlib import Path
-from typing import Any
 
 import gradwire
 import numpy as np
 import pytest
 from gradwire import WeightPublisher, WeightSubscriber
-from gradwire._weights import chain, encoder
 from weight_versions import State, assert_same, blank
 
 from testbed import weight_memory
@@ -26,10 +24,7 @@ def large(version: int) -> State:
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "error"), [("lossless", 0), ("delta_dnn(error=1e-5)", 1e-5)])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_large_versions_arrive(
-    tmp_path: Path, monkeypatch: Any, method: str, error: float, restarts: bool
-) -> None:
-    monkeypatch.setattr(encoder, "_PIECE_BYTES", 100_000)
+def test_large_versions_arrive(tmp_path: Path, method: str, error: float, restarts: bool) -> None:
     options = {"method": method, "anchor_every": 3, "threads": 2}
     publisher, follower = WeightPublisher(tmp_path, **options), WeightSubscriber(tmp_path)
     held = blank(large(0))
@@ -51,22 +46,10 @@ def test_large_versions_arrive(
     assert follower.verify() == []
 
 
-def test_an_anchor_is_what_compress_batch_writes(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(encoder, "_PIECE_BYTES", 100_000)
+def test_an_anchor_is_what_compress_batch_writes(tmp_path: Path) -> None:
     state = large(0)
     WeightPublisher(tmp_path).publish(0, state)
     assert (tmp_path / "00000000.anchor.gw").read_bytes() == gradwire.compress_batch(state)
-
-
-def test_a_base_that_does_not_decode_leads_to_an_anchor(tmp_path: Path, monkeypatch: Any) -> None:
-    def damaged(*arguments: Any) -> None:
-        raise gradwire.CorruptError("damaged")
-
-    WeightPublisher(tmp_path).publish(0, large(0))
-    with monkeypatch.context() as patched:
-        patched.setattr(chain.Link, "read", damaged)
-        assert WeightPublisher(tmp_path).publish(1, large(1)).kind == "anchor"
-    assert_same(WeightSubscriber(tmp_path).checkout(), large(1))
 
 
 @pytest.mark.slow

@@ -195,12 +195,11 @@ def test_a_remote_store_is_asked_only_for_the_size(tmp_path, monkeypatch):
 
 
 def test_true_is_not_a_number_of_versions(tmp_path):
-    with pytest.warns(UserWarning, match="keep=True") as caught:
-        publisher = WeightPublisher(tmp_path, anchor_every=2, keep=True)
-    assert caught[0].filename == __file__
-    for version in range(5):
-        publisher.publish(version, tiny(version))
-    prune_by_python(tmp_path, True, "keep=True")
+    publish_all(tmp_path, [tiny(version) for version in range(5)], anchor_every=2)
+    with pytest.raises(gradwire.ArgumentError, match="keep must be a number of versions"):
+        WeightPublisher(tmp_path, keep=True)
+    with pytest.raises(gradwire.ArgumentError, match="keep must be a number of versions"):
+        WeightPublisher(tmp_path).prune(True)
     assert readable(tmp_path) == list(range(5))
 
 

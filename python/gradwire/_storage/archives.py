@@ -49,7 +49,8 @@ from gradwire._tensors.nested import (
     state_of,
     unflatten,
 )
-from gradwire._tensors.targets import Target
+from gradwire._tensors.targets import Target, not_covered
+from gradwire._weights.statistics import stale_statistics
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError, LimitError
 
@@ -131,8 +132,9 @@ def apply_batch(
     tensor for each one in the archive, with any strides and on any device. Other names are left
     alone, and tied tensors are updated once. If ``state_dict()`` returns copies, the result goes
     through ``load_state_dict``. After an error the tensors are unchanged. Raises as ``apply``,
-    naming the tensor, and ArgumentError for an empty archive, a missing name, or tensors that share
-    memory but would get different values. Peak memory: one tensor, and the changes, compressed.
+    naming the tensor, and ArgumentError for an empty archive, a missing name, a layer's weights
+    without its running statistics, or tensors that share memory but would get different values.
+    Peak memory: one tensor, and the changes, compressed.
 
     >>> import gradwire, numpy as np
     >>> held = {"w": np.zeros(1000, np.float32), "b": np.zeros(3, np.float32)}
@@ -154,6 +156,12 @@ def apply_batch(
             if name not in held:
                 raise ArgumentError("no such tensor in the target")
             targets[name] = Target(held[name], *reader.header(i), "target")
+    others = {name: x for name, x in destination.all_tensors().items() if name not in targets}
+    if others and (stale := stale_statistics(targets, not_covered(others, targets.values()))):
+        raise ArgumentError(
+            f"the archive lacks {stale[0]!r}, so new weights would run with old statistics; "
+            "compress the whole state_dict(), or pass a mapping of only the tensors to update"
+        )
 
     def applied(name: str) -> Bytes:
         with errors_name(None, name):

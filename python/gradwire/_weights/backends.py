@@ -11,9 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from gradwire import _core
 from gradwire._storage.files import local_path, temporary_name, url_of, write_atomically
-from gradwire._weights.pages import Pages
+from gradwire._tensors.arrays import Bytes
 from gradwire._weights.store import Store, file_errors, read_if_present
 from gradwire.errors import ArgumentError, FileError
 
@@ -31,23 +33,22 @@ class FolderStore(Store):
     def __repr__(self) -> str:
         return str(self._path)
 
-    def read(self, name: str) -> bytes | Pages:
+    def read(self, name: str) -> bytes | Bytes:
         with file_errors(self._path / name), open(self._path / name, "rb") as file:
             size = os.fstat(file.fileno()).st_size
             if size < _LARGE_BYTES:
                 return file.read()
-            pages = Pages(size)
-            count = file.readinto(pages)
-            return pages if count == size else pages[:count]
+            data = np.empty(size, np.uint8)  # It has huge pages, unlike bytes.
+            return data[: file.readinto(data.data)]
 
     def _read_start(self, name: str, size: int) -> bytes:
         with open(self._path / name, "rb") as file:
             return file.read(size)
 
     def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
-        return _core.examine_local_file(os.fsencode(self._path / name), may_read)
+        return _core.examine_local_file(self._path / name, may_read)
 
-    def write(self, name: str, data: bytes | Pages) -> None:
+    def write(self, name: str, data: bytes | memoryview) -> None:
         with file_errors(self._path):
             self._path.mkdir(parents=True, exist_ok=True)
         write_atomically(self._path / name, data)
@@ -66,7 +67,7 @@ class FolderStore(Store):
             self._path.mkdir(parents=True, exist_ok=True)
             if not os.access(self._path, os.W_OK):  # the library's errors carry no errno
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-        lock = _core.FolderLock(os.fsencode(self._path.absolute()))
+        lock = _core.FolderLock(self._path.absolute())
         try:
             yield lock.is_held
         finally:

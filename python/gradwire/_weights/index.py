@@ -1,4 +1,4 @@
-"""Connects the library's store index (gradwire/store.h) to a storage back end."""
+"""Connects the library's version stores to a storage back end."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import errno
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
+
 from gradwire import _core
+from gradwire._tensors.arrays import Bytes
 from gradwire._weights.backends import FolderStore
-from gradwire._weights.pages import Pages
 from gradwire._weights.store import Store, compare_and_write, file_errors, read_if_present
 from gradwire.errors import GradwireError
 
 
 class IndexStorage:
-    """What the library calls to read and write the manifest."""
+    """What the library calls to read and write the files of a store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -25,6 +27,25 @@ class IndexStorage:
 
     def read(self, name: str) -> bytes | None:
         return read_if_present(self._store, name)
+
+    def fetch(self, name: str) -> tuple[Bytes, bool]:
+        """A version's file, and whether the library may free parts of its memory."""
+        with file_errors(name):
+            data = self._store.read(name)
+        is_private = isinstance(self._store, FolderStore) and isinstance(data, np.ndarray)
+        return np.frombuffer(data, np.uint8), is_private
+
+    def fetch_start(self, name: str) -> tuple[Bytes, bool]:
+        with file_errors(name):
+            return np.frombuffer(self._store._read_start(name, 32), np.uint8), False
+
+    def upload(self, name: str, content: Bytes, must_be_new: bool) -> bool:
+        # Other stores are promised bytes, which they may keep.
+        data: Any = content.data if isinstance(self._store, FolderStore) else content.tobytes()
+        if must_be_new:
+            return bool(self._store.write_if_absent(name, data))
+        self._store.write(name, data)
+        return True
 
     def examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
         with file_errors(name):
@@ -62,30 +83,21 @@ class IndexStorage:
 
 
 class Index(_core.StoreIndex):
-    """The manifest of a store."""
+    """A store as the library sees it."""
 
     def __init__(self, store: Store) -> None:
         self.store, self._storage = store, IndexStorage(store)
-        super().__init__(_core.Storage(self._storage))
+        super().__init__(self._storage)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Index, (self.store,)
 
     @contextlib.contextmanager
-    def writing(self) -> Iterator[None]:
+    def writing(self) -> Iterator[bool]:
+        """Enclose a publish or prune; the value says whether other writers are excluded."""
         with self.store.writer_lock() as is_locked:
             self._storage.is_locked, self._storage.remove_error = is_locked, None
-            yield
-
-    def upload(self, file: _core.VersionFile, pages: Pages) -> None:
-        """Write a version's file, tagging its name if another writer may own the plain one."""
-        # Other stores are promised bytes, which they may keep.
-        data: Any = pages if isinstance(self.store, FolderStore) else bytes(pages)
-        if not (file.tag or self._storage.is_locked):
-            if self.store.write_if_absent(file.name, data):
-                return
-            file.tag = _core.unique_tag()
-        self.store.write(file.name, data)
+            yield bool(is_locked)
 
     def remove_error(self) -> Exception | None:
         """Why the last writer left files behind that it meant to remove."""

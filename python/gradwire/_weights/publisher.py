@@ -2,31 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
-
-import numpy as np
 
 from gradwire import _core
 from gradwire._coding.options import Coding, _whole_number, method_options, thread_count
-from gradwire._coding.spared import Exact, Sparing, outlines
+from gradwire._coding.spared import Exact, outlines
 from gradwire._storage.archives import check_name
 from gradwire._storage.places import errors_name
-from gradwire._tensors.arrays import RawTensor, raw_tensor
+from gradwire._tensors.arrays import RawTensor, location, raw_tensor
 from gradwire._tensors.nested import STRUCTURE, flatten, has_numbers, is_nested, state_of
 from gradwire._weights import adapt
 from gradwire._weights.backends import open_store
-from gradwire._weights.chain import BadFileError, Link, open_route
-from gradwire._weights.encoder import Encoded, encode_version
 from gradwire._weights.index import Index
 from gradwire.dtypes import parse_dtype
-from gradwire.errors import ArgumentError, CorruptError, FileError, TruncatedError
+from gradwire.errors import ArgumentError
 
-_ATTEMPTS = 4
 _MOST = 2**63 - 1
 
 
@@ -43,9 +36,8 @@ class PublishReport:
 
 
 def _versions_to_keep(keep: int) -> int:
-    if keep is True:  # As a number it would be 1, and delete the history.
-        warnings.warn("keep=True is not a number of versions, so all are kept", stacklevel=3)
-        return _MOST
+    if isinstance(keep, bool):  # As a number True would be 1, and delete the history.
+        raise ArgumentError(f"keep must be a number of versions, got {keep}; None retains all")
     return _whole_number("keep", keep, 1, _MOST)
 
 
@@ -109,12 +101,14 @@ class WeightPublisher:
             raise ArgumentError(f"dtype must be one of {', '.join(adapt.FLOATS)}, got {dtype}")
         self._unwrap, self._rewind = bool(unwrap), bool(rewind)
         self._version: int | None = None
-        self._last: Link | None = None  # the last version, compressed; reading it uses it up
-        # Number and state hash of that version, then of later commits whose outcome is unknown.
-        self._written: list[tuple[int, str]] = []
+        self._writer = _core.Publisher([])
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_last": None}  # a copy reads it from the store
+        # A copy reads the last version from the store.
+        return {**vars(self), "_writer": None, "_written": self._writer.written}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _writer=_core.Publisher(state["_written"]))
 
     @property
     def version(self) -> int | None:
@@ -134,8 +128,7 @@ class WeightPublisher:
         try:
             version = _whole_number("version", version, 0, _MOST)
             state = self._tensors(state_dict)
-            with self._index.writing():
-                report = self._publish(version, state)
+            report, self._version = self._publish(version, state), version
         except BaseException as error:
             self._version = None
             self._store.abort(f"{type(error).__name__}: {error}")
@@ -183,83 +176,32 @@ class WeightPublisher:
             )
         return tensors
 
-    def _read(self, sparing: Sparing, needing_range: set[str], name: str, tensor: Any) -> RawTensor:
-        """Copy to the host, so that the delta, the hashes and the next reference agree."""
-        given = raw = raw_tensor(tensor)
-        if self._dtype and raw.dtype in adapt.FLOATS and not sparing.is_listed_as_exact(name):
-            raw = adapt.cast(raw, self._dtype, needs_range=name in needing_range)
-        return raw._replace(data=raw.data.copy()) if raw is given else raw
-
     def _publish(self, version: int, state: dict[str, Any]) -> PublishReport:
-        self._index.refresh()
-        newest = self._newest()
-        if self._written and newest not in self._written:
-            raise ArgumentError(
-                f"this publisher wrote version {self._written[0][0]} last, another one "
-                f"{newest and newest[0]}; create a new WeightPublisher to take the store over"
-            )
-        for attempt in range(_ATTEMPTS):  # a concurrent prune fails a commit, too
-            plan = self._index.plan(version, self._anchor_every, self._rewind)
-            report = self._write(plan, state, _core.unique_tag() if attempt else plan.tag)
-            if report is not None:
-                return report
-            if self._newest() != newest:
-                break
-        raise ArgumentError(
-            f"version {version} was not published: another writer changed the store meanwhile; "
-            "publish from one process only"
-        )
-
-    def _newest(self) -> tuple[int, str] | None:
-        file = self._index.newest()
-        return None if file is None else (file.version, file.state)
-
-    def _base(self, version: int | None) -> list[Link]:
-        """The files that restore a version; none if it is lost, which leads to an anchor."""
-        last, self._last = self._last, None
-        if version is None:
-            return []
-        if last and self._written[:1] == [(version, self._index.find(version).state)]:
-            return [last]
-        try:
-            return open_route(self._index, version, None, {}, self._threads)
-        except (CorruptError, TruncatedError, FileError):
-            return []
-
-    def _encode(self, plan: _core.StorePlan, state: dict[str, Any]) -> Encoded:
-        coding = self._coding()
+        coding, names = self._coding(), list(state)
         ranged = coding.sparing.names_needing_range(outlines(state)) if self._dtype else set()
-        read = partial(self._read, coding.sparing, ranged)
-        encode = partial(encode_version, state, read, plan, coding, self._threads)
-        with contextlib.suppress(BadFileError):  # a base that does not decode is lost, too
-            return encode(self._base(plan.base))
-        return encode([])
+        spared = coding.sparing.exact_names(state) if coding.error else set()
+        tensors, places = [], dict[Any, int]()
+        for index, name in enumerate(names):
+            with errors_name(None, name):
+                first = places.setdefault(location(state[name]) or name, index)
+            tensors.append(_core.GivenTensor(name, first, 0 if name in spared else coding.error))
 
-    def _write(
-        self, plan: _core.StorePlan, state: dict[str, Any], tag: str
-    ) -> PublishReport | None:
-        """Encode, upload and commit a version; None if the commit lost against another writer."""
-        encoded = self._encode(plan, state)
-        size, state_hash = encoded.whole.file.dense_bytes, encoded.whole.file.state
-        files = []
-        for base, pages in encoded.frames.items():
-            file_hash = _core.hash_text(np.frombuffer(pages, np.uint8))
-            file = _core.VersionFile(
-                plan.version, base, len(pages), file_hash, size, state_hash, tag
+        def read(index: int) -> RawTensor:
+            """Copy to the host, so that the delta, the hashes and the next reference agree."""
+            name = names[index]
+            with errors_name(None, name):
+                given = raw = raw_tensor(state[name])
+                is_cast = raw.dtype in adapt.FLOATS and not coding.sparing.is_listed_as_exact(name)
+                if self._dtype and is_cast:
+                    raw = adapt.cast(raw, self._dtype, needs_range=name in ranged)
+            return raw._replace(data=raw.data.copy()) if raw is given else raw
+
+        with self._index.writing() as is_locked:
+            options = _core.PublishOptions(
+                version, self._anchor_every, self._rewind, self._keep, self._threads, is_locked
             )
-            self._index.upload(file, pages)
-            files.append(file)
-        if self._written:
-            self._written.append((plan.version, state_hash))
-        if not self._index.commit(files, self._keep):
-            return None
-        self._version, self._written = plan.version, [(plan.version, state_hash)]
-        self._last = encoded.whole
+            done = self._writer.publish(self._index, options, tensors, read, coding.options)
+        kind = "anchor" if done.has_anchor else "delta"
         return PublishReport(
-            version=plan.version,
-            bytes=sum(file.bytes for file in files),
-            dense_bytes=size,
-            changed=encoded.changed,
-            elements=encoded.elements,
-            kind="anchor" if None in encoded.frames else "delta",
+            version, done.bytes, done.dense_bytes, done.changed, done.elements, kind
         )

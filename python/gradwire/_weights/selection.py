@@ -16,7 +16,8 @@ from gradwire._tensors.arrays import Bytes, RawTensor, raw_tensor, supported_dty
 from gradwire._tensors.destination import Destination, has_plain_values, plain_values
 from gradwire._tensors.targets import Target, not_covered
 from gradwire._weights import adapt
-from gradwire._weights.chain import Kinds
+from gradwire._weights.statistics import is_statistic, stale_statistics
+from gradwire._weights.version import Kinds
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 
@@ -71,6 +72,7 @@ class Selection:
     rename: Rename | None
     slices: Slices | None
     sparing: Sparing
+    keep_statistics: bool = False
 
     def place(
         self, kinds: Kinds, structure: Bytes | None, destination: Destination, strict: bool
@@ -94,6 +96,14 @@ class Selection:
                 f"no tensor would be updated: the version has {_some(list(kinds))}, the target "
                 f"{_some(missing)}; to map names, pass rename= to WeightSubscriber"
             )
+        skipped = [name for name in kinds if name not in parts]
+        is_accepted = self.keep_statistics or any(map(is_statistic, skipped))  # as by rename
+        if not is_accepted and (stale := stale_statistics(taken, missing)):
+            raise ArgumentError(
+                f"the version lacks {_some(stale)}, so new weights would run with old statistics; "
+                "publish the module or its state_dict() rather than its parameters, or pass "
+                "keep_statistics=True to WeightSubscriber"
+            )
         if missing and (strict or self.subset):
             message = (
                 f"the version lacks {_some(missing)} of the target, so old values would remain; "
@@ -101,10 +111,8 @@ class Selection:
             )
             if self.subset:
                 raise ArgumentError(message)
-            # Released programs update a part of a model this way, such as its adapters.
             warnings.warn(message, stacklevel=2)
         values, left_out = self._values(plain_values(structure), destination.state)
-        skipped = [name for name in kinds if name not in parts]
         return Placement(parts, values, tuple(missing), (*skipped, *left_out))
 
     def _renamed(self, name: str) -> str | None:

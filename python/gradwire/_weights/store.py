@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from gradwire import _core
+from gradwire._tensors.arrays import Bytes
 from gradwire.errors import FileError, GradwireError
 
 _CLAIM, _GATE = ".writer.claim", ".writer.gate"
@@ -30,7 +31,7 @@ class Store:
 
     keep: int | None = None  #: the default for a publisher's ``keep``
 
-    def read(self, name: str) -> bytes | mmap.mmap:
+    def read(self, name: str) -> bytes | mmap.mmap | Bytes:
         """Return the content of a file; raise FileNotFoundError, or FileError with ENOENT."""
         raise NotImplementedError
 

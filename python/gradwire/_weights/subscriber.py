@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, TypeVar
 
 from gradwire import _core
@@ -25,13 +28,11 @@ from gradwire._tensors.arrays import (
 from gradwire._tensors.changes import prepare
 from gradwire._tensors.destination import Destination
 from gradwire._tensors.nested import STRUCTURE, unflatten
-from gradwire._weights import chain as _chain
 from gradwire._weights.backends import open_store
-from gradwire._weights.chain import BadFileError, Kinds, Link, NotHeldError
-from gradwire._weights.checkpoint import UpdateCallbacks
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices
-from gradwire.errors import ArgumentError, CorruptError, FileError, GradwireError, TruncatedError
+from gradwire._weights.version import Kinds, Version
+from gradwire.errors import ArgumentError, CorruptError, FileError, TruncatedError
 
 T = TypeVar("T")
 
@@ -65,6 +66,8 @@ class WeightSubscriber:
     rename: given a name of the version, returns the target's name for it, or None to skip it.
     slices: given the target's name and the published shape, returns the NumPy index of the part
     that the target holds, such as ``np.s_[:, 64:128]``, or None for all of it.
+    keep_statistics: accept a version that has a layer's weights but not its running statistics, as
+    ``named_parameters()`` of batch normalization; the target keeps its own. Else that is an error.
     Of each tensor that is cast or sliced, a compressed host copy is kept for the next delta.
     Any number of subscribers may read a store while it is written. Not thread-safe.
 
@@ -90,6 +93,7 @@ class WeightSubscriber:
         rename: Rename | None = None,
         slices: Slices | None = None,
         exact: Exact = None,
+        keep_statistics: bool = False,
     ) -> None:
         self._store = open_store(store)
         self._index = Index(self._store)
@@ -100,6 +104,7 @@ class WeightSubscriber:
             optional_function("rename", rename),
             optional_function("slices", slices),
             Sparing(exact),
+            bool(keep_statistics),
         )
         self._last: tuple[int, str] | None = None  # number and state of the last update of any kind
         self._version: int | None = None  # of the last update in memory
@@ -189,7 +194,7 @@ class WeightSubscriber:
             request.is_subset = self._selection.subset
             if self._selection.rename is not None:
                 request.rename = self._selection.renamed
-            result = _core.update_checkpoint(self._index, UpdateCallbacks(self._store), request)
+            result = _core.update_checkpoint(self._index, request, _warn, _announce_wait)
         wanted, used = result.version, result.used
         self._last = wanted.version, wanted.state
         return UpdateReport(
@@ -206,9 +211,7 @@ class WeightSubscriber:
     ) -> dict[Any, Any]:
         """Return a version, the newest by default, as ``load`` would. Raises as ``update``."""
         check_framework(framework)
-        restored = self._retrying(
-            lambda: _chain.checkout(self._index, self._find(version).version, self._threads)
-        )
+        restored = self._retrying(lambda: self._restore_all(self._find(version)))
         tensors, seen = {}, set()
         for name, raw in restored.items():
             tensor = to_framework(raw, framework)
@@ -222,27 +225,7 @@ class WeightSubscriber:
         Checks each file against the manifest and decodes it. Raises CorruptError or
         UnsupportedError for the manifest itself.
         """
-        versions: dict[int, list[VersionFile]] = {}
-        for file in self._retrying(self._index.files):
-            versions.setdefault(file.version, []).append(file)
-        found = []
-        former: dict[int, dict[str, RawTensor]] = {}
-        for version, files in versions.items():
-            restored: dict[str, RawTensor] | None = None
-            for file in files:
-                try:
-                    link = _chain.fetch(self._store, file, self._threads)
-                    if file.base is None or file.base in former:
-                        base = None if file.base is None else former[file.base]
-                        restored = self._restore_checked(link, base)
-                except BadFileError as bad:
-                    found.append((file, str(bad.error)))
-            if restored is None:
-                found.append((files[0], f"version {version} cannot be restored"))
-            former = {} if restored is None else {version: restored}
-        # Versions that a writer removed meanwhile are not damaged.
-        listed = {(file.name, file.state) for file in self._retrying(self._index.files)}
-        return [message for file, message in found if (file.name, file.state) in listed]
+        return self._index.verify(self._threads)
 
     def _retrying(self, read: Callable[[], T]) -> T:
         """Read from a fresh manifest, and again if that fails while a writer changes the store."""
@@ -260,58 +243,56 @@ class WeightSubscriber:
             version = _whole_number("version", version, 0, 2**63 - 1)
         return self._index.find(version)
 
-    def _holds(self, file: VersionFile) -> bool:
-        return (file.version, file.state) == (self._version, self._state_hash)
+    def _restore_all(self, wanted: VersionFile) -> dict[str, RawTensor]:
+        """Tied tensors are one object."""
+        version = Version(self._index, wanted.version, self._threads, None)
+        restored: dict[int, RawTensor] = {}
+        for name, original in version.originals.items():
+            if original not in restored:
+                restored[original] = version.take(name)
+            version.discard(name)
+        return {name: restored[original] for name, original in version.originals.items()}
 
     def _update(self, destination: Destination, wanted: VersionFile, strict: bool) -> UpdateReport:
-        held = None
-        if self._version is not None:
-            held = VersionFile(self._version, None, 0, "", 0, self._state_hash, "")
-        bad: dict[str, GradwireError] = {}
-        while True:
-            chain: list[Link] = []
-            try:
-                if held is not None and self._holds(wanted):
-                    placement = self._confirm(destination, strict)
-                else:
-                    chain = _chain.open_route(self._index, wanted.version, held, bad, self._threads)
-                    placement = self._apply(chain, destination, strict)
-                self._last = wanted.version, wanted.state
-                return UpdateReport(
-                    from_version=chain[0].file.base if chain else wanted.version,
-                    to_version=wanted.version,
-                    bytes=sum(link.file.bytes for link in chain),
-                    missing=placement.missing,
-                    skipped=placement.skipped,
-                    unreadable=tuple(bad),
-                )
-            except BadFileError as found:
-                bad[found.file.name] = found.error
-            except NotHeldError as error:
-                if strict:
-                    raise ArgumentError(
-                        f"the tensors are not those of version {self._version} any more: {error}"
-                    ) from None
-                held = None
+        is_current = (wanted.version, wanted.state) == (self._version, self._state_hash)
+        used, unreadable = [], []
+        if not (is_current and (placement := self._confirm(destination, strict))):
+            placement, version = self._apply(wanted, destination, strict)
+            used, unreadable = version.files(), version.unreadable()
+        self._last = wanted.version, wanted.state
+        return UpdateReport(
+            from_version=used[0].base if used else wanted.version,
+            to_version=wanted.version,
+            bytes=sum(file.bytes for file in used),
+            missing=placement.missing,
+            skipped=placement.skipped,
+            unreadable=tuple(unreadable),
+        )
 
-    def _check_held(self, name: str, part: Part) -> None:
-        if _core.xxh3_64(part.target.read()) != self._hashes.get(name):
-            raise NotHeldError(f"tensor {name!r} was modified")
+    def _is_modified(self, name: str, part: Part) -> bool:
+        """Whether a tensor of the target is not what the last update gave it."""
+        if self._is_resliced(name, part):
+            return False
+        is_sliced_now = part.selection_key() != self._keys.get(name)
+        return is_sliced_now or _core.xxh3_64(part.target.read()) != self._hashes.get(name)
 
     def _is_resliced(self, name: str, part: Part) -> bool:
         """Whether slices selects another part now, which the copy of the tensor can supply."""
         return name in self._copies and part.selection_key() != self._keys.get(name)
 
-    def _confirm(self, destination: Destination, strict: bool) -> Placement:
-        """Raise NotHeldError unless the target still has the tensors of the last update."""
+    def _confirm(self, destination: Destination, strict: bool) -> Placement | None:
+        """Return None unless the target still has the tensors of the last update."""
         placement = self._selection.place(self._kinds, self._structure, destination, strict)
         parts, targets, hashes = placement.parts, placement.targets(), {}
         for name, part in parts.items():
-            if self._is_resliced(name, part):
+            if not self._is_modified(name, part):
                 continue
-            if part.selection_key() != self._keys.get(name):
-                raise NotHeldError(f"tensor {name!r} was whole, and is sliced now")
-            self._check_held(name, part)
+            if strict:
+                raise ArgumentError(
+                    f"the tensors are not those of version {self._version} any more: "
+                    f"tensor {name!r} was modified, or was whole, and is sliced now"
+                )
+            return None
 
         def new_values(name: str) -> Bytes:
             with errors_name(None, name):
@@ -327,32 +308,30 @@ class WeightSubscriber:
         self._keys |= {name: parts[name].selection_key() for name in resliced}
         return placement
 
-    def _apply(self, chain: list[Link], destination: Destination, strict: bool) -> Placement:
+    def _apply(
+        self, wanted: VersionFile, destination: Destination, strict: bool
+    ) -> tuple[Placement, Version]:
         """Decode and check everything, then write it."""
-        last, is_anchored = chain[-1], chain[0].file.base is None
-        kinds = last.kinds()
         parts: dict[str, Part] = {}
         hashes: dict[str, int] = {}
         copies: dict[str, Packed] = {}
 
-        def held(name: str) -> Bytes:
-            if name == STRUCTURE and self._structure is not None:
-                return self._structure
+        def former(name: str) -> Bytes | None:
             if name not in parts:
-                raise NotHeldError(f"tensor {name!r} is missing")
+                return self._structure if name == STRUCTURE else None
             if name not in self._copies:
                 return parts[name].target.read()
-            if strict and not self._is_resliced(name, parts[name]):
-                self._check_held(name, parts[name])
-            return self._copies[name].unpack()
+            is_modified = strict and self._is_modified(name, parts[name])
+            return None if is_modified else self._copies[name].unpack()
 
-        def restore(name: str) -> RawTensor:
-            raw = _chain.restore(chain, name, None if is_anchored else held)
-            _chain.release(chain, name)
-            return raw
+        held = None
+        if self._version is not None:
+            held = _core.HeldVersion(self._version, self._state_hash, former, strict)
+        version = Version(self._index, wanted.version, self._threads, held)
+        kinds = dict(version.kinds)
 
         def new_values(name: str) -> Bytes:
-            raw = restore(name)
+            raw = version.take(name)
             with errors_name(None, name):
                 part = parts[name].of(raw)
             if part is not raw:
@@ -360,43 +339,36 @@ class WeightSubscriber:
             hashes[name] = _core.xxh3_64(part.data)
             return part.data
 
-        structure = restore(STRUCTURE).data if kinds.pop(STRUCTURE, None) else None
+        structure = version.take(STRUCTURE).data if kinds.pop(STRUCTURE, None) else None
         placement = self._selection.place(kinds, structure, destination, strict)
         parts.update(placement.parts)
-        twins, targets = _twins(parts, last), placement.targets()
+        twins, targets = _twins(parts, version), placement.targets()
         distinct = {name: target for name, target in targets.items() if name not in twins}
         for name in kinds.keys() - distinct.keys():
-            _chain.release(chain, name)
+            version.discard(name)
         destination.write(prepare(distinct, new_values), targets.values(), placement.values)
         hashes |= {name: hashes[twin] for name, twin in twins.items()}
         copies |= {name: copies[twin] for name, twin in twins.items() if twin in copies}
         self._keys = {name: part.selection_key() for name, part in parts.items()}
-        self._version, self._state_hash = last.file.version, last.file.state
+        self._version, self._state_hash = wanted.version, wanted.state
         self._kinds, self._structure, self._hashes, self._copies = kinds, structure, hashes, copies
-        return placement
-
-    def _restore_checked(
-        self, link: Link, base: dict[str, RawTensor] | None
-    ) -> dict[str, RawTensor]:
-        def held(name: str) -> Bytes:
-            if base is None or name not in base:
-                raise CorruptError("a delta of a tensor that the version before does not have")
-            return base[name].data
-
-        try:
-            restored = {name: _chain.restore([link], name, held) for name in link.names()}
-        except NotHeldError as error:
-            raise BadFileError(link.file, CorruptError(str(error))) from None
-        if _chain.hash_of(restored.items()) != link.file.state:
-            raise BadFileError(link.file, CorruptError("its tensors are not those published"))
-        return restored
+        return placement, version
 
 
-def _twins(parts: dict[str, Part], link: Link) -> dict[str, str]:
+def _warn(path: Path, text: str) -> None:
+    warnings.warn(f"{path}: {text}", stacklevel=3)
+
+
+def _announce_wait(path: Path, text: str) -> None:
+    # A warning would be shown only once, and a filter could turn the wait into an error.
+    logging.getLogger("gradwire").warning("gradwire: %s: %s", path, text)
+
+
+def _twins(parts: dict[str, Part], version: Version) -> dict[str, str]:
     """Names that are tied to an earlier one in both the version and the target, and that one."""
     first: dict[Any, str] = {}
     twins = {}
     for name, part in parts.items():
         if part.index is None and (place := location(part.target.tensor)):
-            twins[name] = first.setdefault((link.original(name), place), name)
+            twins[name] = first.setdefault((version.originals[name], place), name)
     return {name: twin for name, twin in twins.items() if twin != name}

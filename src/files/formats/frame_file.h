@@ -39,6 +39,8 @@ class FrameFile {
   std::size_t original(std::size_t index) const {
     return reader_ ? reader_->original(index) : index;
   }
+  /// An entry's compressed bytes.
+  ByteSpan body(std::size_t index) const { return reader_ ? reader_->body(index) : bytes_; }
   bool is_lossy(std::size_t index) const { return infos_[index].pipeline == "lossy"; }
   /// Whether one of the tensors is.
   bool is_lossy() const;
@@ -83,7 +85,7 @@ class FrameFile {
   auto with_name(const std::string& name, Work work) const;
   void list_tensors();
   bool is_zstd(std::size_t index) const { return infos_[index].pipeline == "zstd"; }
-  void release(std::size_t index) const { release_pages(reader_ ? reader_->body(index) : bytes_); }
+  void release(std::size_t index) const { release_pages(body(index)); }
   /// For bytes that are in memory at once.
   void check_budget(std::uint64_t bytes) const;
   void check_limit(std::uint64_t bytes, std::uint64_t default_limit) const;

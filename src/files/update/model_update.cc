@@ -4,17 +4,14 @@
 #include "files/io/output_file.h"
 #include "files/io/output_lock.h"
 #include "files/io/weight_names.h"
-#include "files/update/stored_version.h"
 #include "files/update/update_plan.h"
+#include "files/versions/stored_version.h"
 
 namespace gradwire::files {
 namespace {
 
 namespace fs = std::filesystem;
 using Sink = std::function<void(ByteSpan)>;
-
-/// An update starts over at most so often because a writer has changed the store.
-constexpr int kUpdateAttempts = 16;
 
 VersionContent content_of(const FrameFile& frame, bool is_readable) {
   VersionContent version{.tensors = {}, .frame = &frame, .local = {}, .is_readable = is_readable};
@@ -47,8 +44,9 @@ void read_shard(const VersionContent& version, const UpdatePlan& plan,
 
 class Update {
  public:
-  Update(versioning::Index& index, const UpdateRequest& request)
-      : index_(&index),
+  Update(VersionStore& store, const UpdateRequest& request)
+      : store_(&store),
+        index_(&store.index()),
         request_(&request),
         output_(request.output),
         is_new_(!staging::status_of(output_)),
@@ -65,7 +63,7 @@ class Update {
         held ? write(*held) : restore(local);
       } catch (const Error&) {
         // A writer may have removed the files that the manifest listed. Open ones stay readable.
-        if (is_version_open_ || attempt == kUpdateAttempts || !index_->refresh()) throw;
+        if (is_version_open_ || attempt == kReadAttempts || !index_->refresh()) throw;
       }
     }
     lock_.release();  // The lock file must be gone before the folder becomes read-only.
@@ -92,7 +90,7 @@ class Update {
 
   /// Whether the version has nothing besides its tensors that the output takes.
   bool has_only_tensors(const std::string& name) try {
-    const Fetch& fetch = request_->fetch_start ? request_->fetch_start : request_->fetch;
+    const Fetch fetch = request_->fetch_start ? request_->fetch_start : store_->fetcher();
     const SourceKind kind = peek_source_kind(fetch(name).bytes);
     return kind == SourceKind::none || (request_->is_folder && kind != SourceKind::files);
   } catch (const Error& error) {
@@ -145,7 +143,7 @@ class Update {
   }
 
   void restore(LocalTensors& local) {
-    StoredVersion stored(*index_, request_->fetch, result_.version.version, request_->threads);
+    StoredVersion stored(*store_, result_.version.version, request_->threads);
     const auto needed = [&](const FrameFile& frame) { return needed_entries(frame, local); };
     const bool may_continue = !request_->start.empty() || fs::exists(output_);
     while (!is_version_open_) {
@@ -240,6 +238,7 @@ class Update {
     }
   }
 
+  VersionStore* store_;
   versioning::Index* index_;
   const UpdateRequest* request_;
   fs::path output_;
@@ -252,10 +251,10 @@ class Update {
 
 }  // namespace
 
-UpdateResult update_checkpoint(versioning::Index& index, const UpdateRequest& request) {
+UpdateResult update_checkpoint(VersionStore& store, const UpdateRequest& request) {
   if (!request.start.empty() && !staging::status_of(request.start))
     fail_errno("cannot open " + request.start.string(), ENOENT, request.start);
-  return Update(index, request).run();
+  return Update(store, request).run();
 }
 
 }  // namespace gradwire::files

@@ -2,8 +2,8 @@
 #pragma once
 
 #include "files/io/listener.h"
-#include "files/update/local_tensors.h"
-#include "files/update/stored_file.h"
+#include "files/versions/local_tensors.h"
+#include "files/versions/stored_file.h"
 
 namespace gradwire::files {
 
@@ -19,7 +19,6 @@ struct UpdateRequest {
   bool may_replace = true;
   bool may_drop_tensors = false;  ///< An output file with other tensors is overwritten.
   bool is_subset = false;         ///< The checkpoint may lack tensors of the version.
-  Fetch fetch;
   /// Reads the first 32 bytes of a file. It is set for a store that may be remote, so that a
   /// checkpoint is hashed before anything is fetched.
   Fetch fetch_start;
@@ -42,6 +41,6 @@ struct UpdateResult {
 /// Replaces all files that differ, or none, while other writers wait. Afterwards Transformers loads
 /// from a folder what it would load from the version. Throws Error or filesystem_error, and
 /// StaleWeightsError for a file that is in the way.
-UpdateResult update_checkpoint(versioning::Index& index, const UpdateRequest& request);
+UpdateResult update_checkpoint(VersionStore& store, const UpdateRequest& request);
 
 }  // namespace gradwire::files

@@ -12,9 +12,6 @@ namespace gradwire::files {
 
 using versioning::intact_model_in;
 
-/// This tensor describes nested state, and is not renamed or reported as skipped.
-inline constexpr std::string_view kStructureTensor = "gradwire:structure";
-
 inline bool is_checkpoint(const UpdateRequest& request) {
   const std::string& path = request.output.native();
   return request.is_folder || has_extension(path, ".safetensors") || has_extension(path, ".sft");

@@ -1,4 +1,4 @@
-// A version of a store, restored from local tensors and deltas, or else from an anchor.
+// A version of a store, restored from tensors at hand and deltas, or else from an anchor.
 #pragma once
 
 #include <deque>
@@ -8,9 +8,9 @@
 #include <set>
 #include <vector>
 
-#include "files/update/local_tensors.h"
-#include "files/update/stored_file.h"
 #include "store/continuation.h"
+#include "files/versions/local_tensors.h"
+#include "files/versions/stored_file.h"
 
 namespace gradwire::files {
 
@@ -20,11 +20,31 @@ class StoredVersion {
   /// Given the version's frame, the entries that will be read. It may add local files.
   using Needed = std::function<std::set<std::size_t>(const FrameFile&)>;
 
-  StoredVersion(versioning::Index& index, Fetch fetch, std::uint64_t version, int threads)
-      : index_(&index), fetch_(std::move(fetch)), version_(version), threads_(threads) {}
+  /// An earlier version that the reader has in memory.
+  struct Held {
+    VersionFile version;  ///< Only its number and state count.
+    std::shared_ptr<const References> tensors;
+    bool is_required = false;  ///< If they differ from it, fail rather than start from an anchor.
+  };
 
-  /// Starts from the nearest anchor. Throws the first error of a file if no route is left.
+  StoredVersion(VersionStore& store, std::uint64_t version, int threads,
+                std::optional<Held> held = std::nullopt)
+      : index_(&store.index()),
+        fetch_(store.fetcher()),
+        version_(version),
+        threads_(threads),
+        held_(std::move(held)) {}
+  ~StoredVersion() = default;
+  StoredVersion(const StoredVersion&) = delete;
+  StoredVersion(StoredVersion&&) = delete;
+  StoredVersion& operator=(const StoredVersion&) = delete;
+  StoredVersion& operator=(StoredVersion&&) = delete;
+
+  /// Starts from the nearest anchor, or from the held version if that takes fewer bytes. Throws the
+  /// first error of a file if no route is left.
   const StoredFile& open();
+  /// Opens an archive of all its tensors instead of the store's files.
+  void open_copy(VersionFile version, const SharedBytes& copy);
   /// Continues from `local`, which must outlive the reading, if versioning::walk_back() succeeds.
   /// Only the needed entries can be read then.
   ///
@@ -34,6 +54,13 @@ class StoredVersion {
   /// Returns false if the error did not come from decoding. Otherwise the next open() does without
   /// the assumption or the file that has caused it.
   bool avoid_cause_of(const Error& error);
+
+  /// The last of the open files, whose entries are the version's.
+  const StoredFile& newest() const { return steps_.back().stored; }
+  /// Restores a tensor after open(), and opens another route if this one does not lead to it.
+  void read(const std::string& name, std::span<std::uint8_t> out);
+  /// Promises not to read a tensor again, which may free memory.
+  void discard(const std::string& name);
 
   /// The files that are open, oldest first.
   std::vector<VersionFile> files() const;
@@ -52,7 +79,7 @@ class StoredVersion {
 
     VersionFile file;
     StoredFile stored;
-    const StoredFile* earlier = nullptr;
+    const References* earlier = nullptr;
     bool is_continued = false;
     const LocalTensor* witness = nullptr;  ///< It shows that its file has the previous version.
     std::map<std::string, const LocalTensor*> held;
@@ -67,6 +94,7 @@ class StoredVersion {
   Fetch fetch_;
   std::uint64_t version_;
   int threads_;
+  std::optional<Held> held_;
   bool may_assume_ = true;
   std::map<std::string, SharedBytes> fetched_;
   std::vector<std::string> unreadable_;

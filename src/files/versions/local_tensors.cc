@@ -1,4 +1,4 @@
-#include "files/update/local_tensors.h"
+#include "files/versions/local_tensors.h"
 
 #include <algorithm>
 #include <set>

@@ -1,4 +1,4 @@
-#include "store/version_store.h"
+#include "store/folder_store.h"
 
 #include <algorithm>
 #include <filesystem>
@@ -19,29 +19,29 @@ bool has_versions(const std::vector<std::string>& names) {
 
 }  // namespace
 
-std::string VersionStore::path(const std::string& name) const {
+std::string FolderStore::path(const std::string& name) const {
   return (fs::path(folder_) / name).string();
 }
 
-void VersionStore::open() {
-  index_.refresh();
-  if (index_.exists()) return;
+void FolderStore::open() {
+  index().refresh();
+  if (index().exists()) return;
   fail(ErrorKind::invalid_argument, "is not a version store; gradwire delta --chain creates one");
 }
 
-Fetch VersionStore::fetcher() const {
+Fetch FolderStore::fetcher() {
   return [this](const std::string& name) {
     const auto input = std::make_shared<const InputBytes>(path(name));
-    return SharedBytes{input->bytes(), input};
+    return SharedBytes{.bytes = input->bytes(), .owner = input};
   };
 }
 
-std::optional<std::string> VersionStore::read(const std::string& name) {
+std::optional<std::string> FolderStore::read(const std::string& name) {
   if (!fs::exists(path(name))) return std::nullopt;
   return std::string(as_text(InputBytes(path(name)).bytes()));
 }
 
-std::vector<std::string> VersionStore::names() {
+std::vector<std::string> FolderStore::names() {
   std::vector<std::string> found;
   if (!fs::exists(folder_)) return found;
   for (const fs::directory_entry& entry : fs::directory_iterator(folder_)) {
@@ -50,7 +50,7 @@ std::vector<std::string> VersionStore::names() {
   return found;
 }
 
-void VersionStore::write(const std::string& name, const std::string& content) {
+void FolderStore::write(const std::string& name, const std::string& content) {
   is_full_ = false;
   try {
     OutputFile output({.path = path(name), .overwrite = true, .is_atomic = true}, terminal());
@@ -62,7 +62,7 @@ void VersionStore::write(const std::string& name, const std::string& content) {
   }
 }
 
-void VersionStore::remove(const std::string& name) { fs::remove(path(name)); }
+void FolderStore::remove(const std::string& name) { fs::remove(path(name)); }
 
 std::set<std::uint64_t> versions_of(const std::vector<VersionFile>& files) {
   std::set<std::uint64_t> versions;
@@ -72,7 +72,7 @@ std::set<std::uint64_t> versions_of(const std::vector<VersionFile>& files) {
 
 bool is_version_store(const std::string& path) {
   std::error_code error;
-  return fs::is_directory(path, error) && has_versions(VersionStore(path).names());
+  return fs::is_directory(path, error) && has_versions(FolderStore(path).names());
 }
 
 }  // namespace gradwire::cli

@@ -1,19 +1,18 @@
-#include "store/verify_store.h"
+#include "files/versions/verification.h"
 
 #include <algorithm>
 #include <map>
-#include <optional>
+#include <set>
 #include <utility>
-#include <vector>
 
 #include <fmt/format.h>
 
+#include "files/io/errors.h"
+#include "files/io/text.h"
+#include "files/versions/stored_file.h"
 #include "gradwire/hash.h"
-#include "io/errors.h"
-#include "io/text.h"
-#include "store/version_store.h"
 
-namespace gradwire::cli {
+namespace gradwire::files {
 namespace {
 
 /// One tensor, to which the deltas of successive versions are applied in place.
@@ -31,10 +30,11 @@ struct CurrentTensor : References {
 /// Checks one chain at a time (an anchor and the deltas after it), and that tensor by tensor.
 class StoreCheck {
  public:
-  StoreCheck(const VersionStore& store, const DecompressOptions& options)
-      : store_(store), options_(options) {}
+  StoreCheck(VersionStore& store, const DecompressOptions& options)
+      : store_(&store), options_(options) {}
 
-  std::vector<Error> run(std::vector<VersionFile> files) {
+  std::vector<Error> run() {
+    std::vector<VersionFile> files = store_->files();
     // A version's delta ends one chain, then its anchor starts the next.
     std::ranges::sort(files, {},
                       [](const VersionFile& f) { return std::pair(f.version, !f.base); });
@@ -42,16 +42,23 @@ class StoreCheck {
       try {
         append(file);
       } catch (const Error& error) {
-        errors_.push_back(error);
+        errors_.emplace_back(file, error);
       }
     }
     check_chain();
-    for (const std::uint64_t version : versions_of(files)) {
-      if (restored_.contains(version)) continue;
-      errors_.emplace_back(ErrorKind::corrupt,
-                           fmt::format("version {} cannot be restored", version));
+    for (const VersionFile& file : files) {
+      if (!restored_.insert(file.version).second) continue;
+      const std::string text = fmt::format("version {} cannot be restored", file.version);
+      errors_.emplace_back(file, Error(ErrorKind::corrupt, text));
     }
-    return errors_;
+    // Versions that a writer has removed meanwhile are not damaged.
+    std::set<std::pair<std::string, std::string>> listed;
+    for (const VersionFile& file : store_->files()) listed.emplace(file.name(), file.state);
+    std::vector<Error> problems;
+    for (const auto& [file, error] : errors_) {
+      if (listed.contains({file.name(), file.state})) problems.push_back(error);
+    }
+    return problems;
   }
 
  private:
@@ -66,11 +73,11 @@ class StoreCheck {
       fail(ErrorKind::limit, fmt::format("version {} has {} bytes, more than --max-output",
                                          file.version, with_separators(file.dense_bytes)));
     }
-    auto stored = std::make_unique<StoredFile>(store_.fetcher(), file, options_.threads);
+    auto stored = std::make_unique<StoredFile>(store_->fetcher(), file, options_.threads);
     stored->frame().set_references(current_);
     if (!file.base) check_chain();
     if (file.base && (chain_.empty() || chain_.back().file.version != *file.base)) return;
-    chain_.push_back({file, std::move(stored), {}});
+    chain_.push_back({.file = file, .stored = std::move(stored), .hashes = {}});
   }
 
   void check_chain() {
@@ -105,48 +112,32 @@ class StoreCheck {
     const TensorInfo& info = frame.info(index);
     current_.dtype = info.dtype;
     if (index >= frame.tensor_count()) return;
-    chain_[k].hashes.push_back(
-        {info.name, std::string(dtype_name(info.dtype)), info.shape, xxh3_64(current_.data)});
+    chain_[k].hashes.push_back({
+        .name = info.name,
+        .dtype = std::string(dtype_name(info.dtype)),
+        .shape = info.shape,
+        .hash = xxh3_64(current_.data),
+    });
   }
 
   void cut_chain(std::size_t k, const Error& error) {
-    errors_.emplace_back(error.kind(), in_file(chain_[k].file, error.what()));
+    errors_.emplace_back(chain_[k].file,
+                         Error(error.kind(), in_file(chain_[k].file, error.what())));
     chain_.resize(k);
   }
 
-  const VersionStore& store_;
+  VersionStore* store_;
   DecompressOptions options_;
   CurrentTensor current_;
   std::vector<Link> chain_;
   std::set<std::uint64_t> restored_;
-  std::vector<Error> errors_;
+  std::vector<std::pair<VersionFile, Error>> errors_;
 };
 
 }  // namespace
 
-int verify_store(const std::string& folder, const DecompressOptions& options, bool is_quiet) {
-  std::vector<Error> errors;
-  std::vector<VersionFile> files;
-  const int code = guarded(folder, [&] {
-    VersionStore store(folder);
-    store.open();
-    int attempts = 0;
-    do {
-      try {
-        files = store.index().files();
-        errors = StoreCheck(store, options).run(files);
-      } catch (const Error& error) {
-        errors = {error};
-      }
-    } while (!errors.empty() && ++attempts < kReadAttempts && store.index().refresh());
-  });
-  for (const Error& error : errors) report(folder, error.what());
-  if (!errors.empty()) return exit_code(errors.front().kind());
-  if (code == kExitOk && !is_quiet) {
-    print(fmt::format("{}: ok, {} versions, {} files\n", printable(folder),
-                      versions_of(files).size(), files.size()));
-  }
-  return code;
+std::vector<Error> verify_store(VersionStore& store, const DecompressOptions& options) {
+  return StoreCheck(store, options).run();
 }
 
-}  // namespace gradwire::cli
+}  // namespace gradwire::files

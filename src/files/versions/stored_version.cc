@@ -1,7 +1,9 @@
-#include "files/update/stored_version.h"
+#include "files/versions/stored_version.h"
 
 #include <algorithm>
 #include <ranges>
+
+#include <fmt/format.h>
 
 #include "files/io/errors.h"
 
@@ -66,14 +68,41 @@ const StoredFile& StoredVersion::open() {
     steps_.clear();
     std::vector<VersionFile> route;
     try {
-      route = index_->route(version_, unreadable_);
+      route = index_->route(version_, unreadable_,
+                            held_ ? std::optional(held_->version) : std::nullopt);
       for (const VersionFile& file : std::views::reverse(route)) prepend(file);
-      return steps_.back().stored;
+      if (held_ && route.front().base) steps_.front().earlier = held_->tensors.get();
+      return newest();
     } catch (const Error&) {
       if (route.empty())
         std::rethrow_exception(first_error_ ? first_error_ : std::current_exception());
     }
   }
+}
+
+void StoredVersion::open_copy(VersionFile version, const SharedBytes& copy) {
+  version.tag = "copy";  // An error is not the fault of a file in the store.
+  version.bytes = copy.bytes.size();
+  steps_.emplace_front([&](const std::string& /*name*/) { return copy; }, version, threads_);
+}
+
+void StoredVersion::read(const std::string& name, std::span<std::uint8_t> out) {
+  for (;; open()) {
+    const TensorInfo* const info = newest().find(name);
+    if (info == nullptr || info->original_bytes != out.size())
+      fail(ErrorKind::corrupt, in_file(steps_.back().file, "it lacks tensor " + in_quotes(name)));
+    try {
+      newest().read(name, info->dtype, out);
+      return;
+    } catch (const Error& error) {
+      if (!avoid_cause_of(error)) throw;
+    }
+  }
+}
+
+void StoredVersion::discard(const std::string& name) {
+  fetched_.clear();  // Another route needs them whole.
+  for (Step& step : steps_) step.stored.discard(name);
 }
 
 const StoredFile& StoredVersion::open(LocalTensors& local, const Needed& needed) {
@@ -103,8 +132,7 @@ const StoredFile& StoredVersion::open(LocalTensors& local, const Needed& needed)
   steps_.clear();
   const std::vector<std::string> avoided = unreadable_;
   try {
-    if (versioning::walk_back(*index_, version_, avoided, open_step, meet))
-      return steps_.back().stored;
+    if (versioning::walk_back(*index_, version_, avoided, open_step, meet)) return newest();
   } catch (const Error&) {
     if (unreadable_ == avoided) throw;
   }
@@ -118,6 +146,16 @@ bool StoredVersion::avoid_cause_of(const Error& error) {
   if (cause == steps_.end()) return false;
   if (steps_.back().witness != nullptr) {
     may_assume_ = false;
+    return true;
+  }
+  if (held_ && cause->earlier == held_->tensors.get() &&
+      error.kind() == ErrorKind::invalid_argument) {
+    if (held_->is_required) {
+      fail(error.kind(), fmt::format("the tensors are not those of version {} any more: {}",
+                                     held_->version.version, error.what()));
+    }
+    steps_.clear();
+    held_.reset();
     return true;
   }
   // Unless a local file has changed meanwhile, a wrong reference is the store's fault.

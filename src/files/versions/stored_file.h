@@ -1,26 +1,17 @@
 // Opens one anchor or delta of a version store.
 #pragma once
 
-#include <functional>
 #include <memory>
 #include <string>
 #include <unordered_map>
 
 #include "files/formats/frame_file.h"
-#include "gradwire/store.h"
+#include "files/versions/version_store.h"
 
 namespace gradwire::files {
 
-using versioning::VersionFile;
-
-/// The content of a file, which stays in memory as long as `owner` lives.
-struct SharedBytes {
-  ByteSpan bytes;
-  std::shared_ptr<const void> owner;
-};
-
-/// Reads the named file of a store. It throws Error if that is missing or unreadable.
-using Fetch = std::function<SharedBytes(const std::string& name)>;
+/// This tensor describes nested state. It is no delta, and is not renamed or reported as skipped.
+inline constexpr std::string_view kStructureTensor = "gradwire:structure";
 
 /// As versioning::hash_text, without keeping a mapped file in memory.
 std::string file_hash(ByteSpan bytes);
@@ -33,6 +24,10 @@ class StoredFile : public References {
 
   FrameFile& frame() { return *frame_; }
   const FrameFile& frame() const { return *frame_; }
+  /// Null if it has no such entry.
+  const TensorInfo* find(const std::string& name) const;
+  /// Forgets an entry, and frees its bytes if they are private and no tied entry needs them.
+  void discard(const std::string& name);
   bool has(const std::string& name, DType dtype, std::uint64_t bytes) const override;
   void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
 
@@ -40,6 +35,7 @@ class StoredFile : public References {
   SharedBytes content_;
   std::unique_ptr<FrameFile> frame_;
   std::unordered_map<std::string, std::size_t> by_name_;
+  std::vector<std::size_t> users_;  ///< the names of each body; empty if nothing may be freed
 };
 
 /// Puts the version and the file in front of a message.

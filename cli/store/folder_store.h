@@ -1,5 +1,4 @@
-// A folder of versions of weights: deltas with anchors between, and a manifest that is written
-// last. Python's WeightPublisher and WeightSubscriber use the same.
+// A version store in a folder, whose files the command maps.
 #pragma once
 
 #include <cstdint>
@@ -8,27 +7,21 @@
 #include <string>
 #include <vector>
 
-#include "files/update/stored_file.h"
-#include "gradwire/store.h"
+#include "files/versions/version_store.h"
 #include "io/input_bytes.h"
 
 namespace gradwire::cli {
 
-/// How often a reader starts over because a writer changed the store under it.
-inline constexpr int kReadAttempts = 8;
-
 /// One writer at a time, any number of readers meanwhile.
-class VersionStore : public versioning::Storage {
+class FolderStore : public VersionStore {
  public:
-  explicit VersionStore(std::string folder) : folder_(std::move(folder)), index_(*this) {}
+  explicit FolderStore(std::string folder) : folder_(std::move(folder)) {}
 
   std::string path(const std::string& name) const;
-  versioning::Index& index() { return index_; }
   /// Reads the manifest. Throws Error(invalid_argument) if the folder is not a store.
   void open();
-  /// Maps the files of versions.
-  Fetch fetcher() const;
 
+  Fetch fetcher() override;
   std::optional<std::string> read(const std::string& name) override;
   void write(const std::string& name, const std::string& content) override;
   void remove(const std::string& name) override;
@@ -41,7 +34,6 @@ class VersionStore : public versioning::Storage {
 
  private:
   std::string folder_;
-  versioning::Index index_;
   bool is_full_ = false;
 };
 

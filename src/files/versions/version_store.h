@@ -1,0 +1,51 @@
+// A version store as publishers and readers see it, whatever holds its files.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <string>
+
+#include "files/io/mapping.h"
+#include "gradwire/error.h"
+#include "gradwire/store.h"
+
+namespace gradwire::files {
+
+using versioning::VersionFile;
+
+/// The content of a file, which stays in memory as long as `owner` lives.
+struct SharedBytes {
+  ByteSpan bytes;
+  std::shared_ptr<const void> owner;
+  bool is_private = false;  ///< Nobody else reads this memory, so parts of it may be freed early.
+  bool is_trusted = false;  ///< It has never left this process, so its hash need not be checked.
+};
+
+/// Reads the named file of a store. It throws Error if that is missing or unreadable.
+using Fetch = std::function<SharedBytes(const std::string& name)>;
+
+/// A reader starts over at most so often because a writer has changed the store.
+inline constexpr int kReadAttempts = 16;
+
+class VersionStore : public versioning::Storage {
+ public:
+  versioning::Index& index() { return index_; }
+  virtual Fetch fetcher() = 0;
+
+  /// All files that the current manifest lists, by ascending version.
+  std::vector<VersionFile> files() {
+    index_.refresh();
+    for (int attempt = 1;; ++attempt) {
+      try {
+        return index_.files();
+      } catch (const Error&) {  // A writer may have replaced a page of the manifest.
+        if (attempt == kReadAttempts || !index_.refresh()) throw;
+      }
+    }
+  }
+
+ private:
+  versioning::Index index_{*this};
+};
+
+}  // namespace gradwire::files
