@@ -66,9 +66,10 @@ void checkout(const CheckoutFlags& flags) try {
   request.may_replace = output.force;
   request.parse_local = parse_local_file;
   request.may_drop_tensors = true;
-  request.write_other_file = [&](const FrameFile& frame) {
-    const Destination to{
+  request.write_other_file = [&](const FrameFile& frame, const Access& access) {
+    Destination to{
         .path = output.output, .overwrite = output.force, .follows_link = true, .keeps_same = true};
+    to.access = access;
     write_restored(frame, to, flags.folder, output.quiet);
   };
   request.listener = terminal();

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <filesystem>
 
-#include "files/io/output_file.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -19,8 +18,11 @@ bool has_versions(const std::vector<std::string>& names) {
 
 }  // namespace
 
-std::string FolderStore::path(const std::string& name) const {
-  return (fs::path(folder_) / name).string();
+Destination FolderStore::destination(const std::string& name) const {
+  Destination to{.path = path(name), .overwrite = true};
+  to.access = sources_;
+  to.access &= Access::of(folder() / versioning::kManifestName);
+  return to;
 }
 
 void FolderStore::open() {
@@ -43,8 +45,8 @@ std::optional<std::string> FolderStore::read(const std::string& name) {
 
 std::vector<std::string> FolderStore::names() {
   std::vector<std::string> found;
-  if (!fs::exists(folder_)) return found;
-  for (const fs::directory_entry& entry : fs::directory_iterator(folder_)) {
+  if (!fs::exists(folder())) return found;
+  for (const fs::directory_entry& entry : fs::directory_iterator(folder())) {
     found.push_back(entry.path().filename().string());
   }
   return found;
@@ -53,7 +55,9 @@ std::vector<std::string> FolderStore::names() {
 void FolderStore::write(const std::string& name, const std::string& content) {
   is_full_ = false;
   try {
-    OutputFile output({.path = path(name), .overwrite = true, .is_atomic = true}, terminal());
+    Destination to = destination(name);
+    to.is_atomic = true;
+    OutputFile output(to, terminal());
     output.write(as_bytes(content));
     output.commit();
   } catch (const SystemError& error) {

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "files/io/output_file.h"
 #include "files/versions/version_store.h"
 #include "io/input_bytes.h"
 
@@ -15,9 +16,12 @@ namespace gradwire::cli {
 /// One writer at a time, any number of readers meanwhile.
 class FolderStore : public VersionStore {
  public:
-  explicit FolderStore(std::string folder) : folder_(std::move(folder)) {}
+  /// What it writes is open neither to more users than `sources`, nor than its manifest.
+  explicit FolderStore(const std::string& folder, Access sources = {})
+      : VersionStore(folder), sources_(std::move(sources)) {}
 
-  std::string path(const std::string& name) const;
+  std::string path(const std::string& name) const { return folder() / name; }
+  Destination destination(const std::string& name) const;
   /// Reads the manifest. Throws Error(invalid_argument) if the folder is not a store.
   void open();
 
@@ -33,7 +37,7 @@ class FolderStore : public VersionStore {
   }
 
  private:
-  std::string folder_;
+  Access sources_;
   bool is_full_ = false;
 };
 

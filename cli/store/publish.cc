@@ -54,10 +54,10 @@ EncodedVersion encode_files(FolderStore& store, const Source& source,
     file.version = plan.version;
     file.base = references == nullptr ? std::nullopt : plan.base;
     file.tag = plan.tag;
-    const auto output = std::make_shared<OutputFile>(
-        Destination{
-            .path = store.path(file.name()), .overwrite = true, .check_inputs = check_inputs},
-        terminal());
+    Destination to = store.destination(file.name());
+    to.check_inputs = check_inputs;
+    if (references != nullptr) to.access &= store.access_to(base->files());
+    const auto output = std::make_shared<OutputFile>(to, terminal());
     const EncodingReport result = write_archive(source, {options, references},
                                                 fmt::format("version {}", plan.version), *output);
     encoded.elements = result.elements;
@@ -86,11 +86,11 @@ void print_published(const Published& published, const Source& source, const Pub
                     change_text(published.changed, published.elements), rewound));
 }
 
-void publish_source(const Source& source, const CompressOptions& options, PublishFlags flags,
-                    const std::function<void()>& check_inputs) {
+void publish_source(const Source& source, const Access& access, const CompressOptions& options,
+                    PublishFlags flags, const std::function<void()>& check_inputs) {
   const std::string state = state_of(source);
   std::filesystem::create_directories(flags.folder);
-  FolderStore store(flags.folder);
+  FolderStore store(flags.folder, access);
   const bool was_interrupted =
       std::filesystem::exists(store.path(std::string(versioning::kLockName)));
   const versioning::FolderLock lock(flags.folder);
@@ -137,8 +137,9 @@ int publish(const InputSet& inputs, const RawLayout& raw, const CompressOptions&
     for (const auto& file : files.files()) file->input().check_unchanged();
     check_listings(inputs, flags.folder);
   };
-  return guarded(flags.folder,
-                 [&] { publish_source(merged.source(), options, flags, check_inputs); });
+  return guarded(flags.folder, [&] {
+    publish_source(merged.source(), files.access(), options, flags, check_inputs);
+  });
 }
 
 }  // namespace gradwire::cli

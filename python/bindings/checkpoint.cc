@@ -4,6 +4,7 @@
 #include <nanobind/stl/map.h>
 
 #include "bindings.h"
+#include "files/io/access.h"
 #include "gradwire/safetensors.h"
 #include "gradwire/staging.h"
 
@@ -30,9 +31,14 @@ void bind_staging(nb::module_& module) {
   using staging::StagedFiles;
   const nb::call_guard<nb::gil_scoped_release> released;
   module.def("create_temporary_for", &staging::create_temporary_for, released);
-  module.def("copy_access", [](const std::filesystem::path& from, int descriptor) {
-    return staging::copy_access(from, descriptor);
-  });
+  nb::class_<files::Access>(module, "Access")
+      .def(nb::init<>())
+      .def("limit",
+           [](files::Access& access, const std::filesystem::path& source) {
+             access &= files::Access::of(source);
+           })
+      .def("is_public", &files::Access::is_public)
+      .def("give", &files::Access::give, nb::arg("descriptor"), nb::arg("path"));
   nb::class_<StagedFiles>(module, "StagedFiles")
       .def(nb::init<std::filesystem::path>())
       .def("add", &StagedFiles::add)

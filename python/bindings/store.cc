@@ -24,7 +24,8 @@ using Released = nb::call_guard<nb::gil_scoped_release>;
 /// Forwards to a gradwire._weights.index.IndexStorage. Callers need not hold the GIL.
 class PythonStore : public files::VersionStore {
  public:
-  explicit PythonStore(nb::object backend) : backend_(std::move(backend)) {}
+  PythonStore(nb::object backend, const std::optional<Path>& folder)
+      : VersionStore(folder.value_or(Path())), backend_(std::move(backend)) {}
 
   std::optional<std::string> read(const std::string& name) override {
     const nb::gil_scoped_acquire acquired;
@@ -92,14 +93,17 @@ class PythonStore : public files::VersionStore {
     };
   }
 
-  bool upload(const files::SharedBytes& content, const std::string& name, bool must_be_new) {
+  bool upload(std::optional<Count> base, const files::SharedBytes& content, const std::string& name,
+              bool must_be_new) {
     using files::SharedBytes;
     const nb::gil_scoped_acquire acquired;
     const nb::capsule owner(new SharedBytes(content),
                             [](void* held) noexcept { delete static_cast<SharedBytes*>(held); });
     const nb::ndarray<nb::numpy, const std::uint8_t, nb::ndim<1>> array(
         content.bytes.data(), {content.bytes.size()}, owner);
-    return nb::cast<bool>(backend_.attr("upload")(name, array, must_be_new));
+    std::vector<std::string> sources;
+    if (is_delta(content.bytes)) sources.push_back(index().find(base).name());
+    return nb::cast<bool>(backend_.attr("upload")(name, array, must_be_new, sources));
   }
 
  private:
@@ -135,7 +139,7 @@ files::Published publish(Publisher& publisher, PythonStore& store,
                          const std::function<GivenTuple(std::size_t)>& read,
                          const CompressOptions& coding) {
   GivenTuple current;
-  const files::TensorVersion version{
+  files::TensorVersion version{
       .tensors = std::move(tensors),
       .read =
           [&](std::size_t index) {
@@ -144,9 +148,12 @@ files::Published publish(Publisher& publisher, PythonStore& store,
             return TensorView{.dtype = parse_dtype(dtype), .shape = shape, .data = span_of(data)};
           },
       .options = coding,
-      .save = std::bind_front(&PythonStore::upload, &store),
+      .save = nullptr,
   };
-  return publisher.publish(store, options, std::bind_front(files::encode_tensors, version));
+  return publisher.publish(store, options, [&](const versioning::Plan& plan, StoredVersion* base) {
+    version.save = std::bind_front(&PythonStore::upload, &store, plan.base);
+    return files::encode_tensors(version, plan, base);
+  });
 }
 
 void bind_publisher(nb::module_& module) {
@@ -268,7 +275,7 @@ void bind_store(nb::module_& module) {
       .def_ro("state", &VersionFile::state);
   using Store = PythonStore;
   nb::class_<Store>(module, "StoreIndex")
-      .def(nb::init<nb::object>(), "backend"_a)
+      .def(nb::init<nb::object, std::optional<Path>>(), "backend"_a, "folder"_a.none())
       .def("refresh", [](Store& store) { return store.index().refresh(); })
       .def("exists", [](Store& store) { return store.index().exists(); })
       .def("newest", [](Store& store) { return store.index().newest(); })

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import re
 import secrets
 import urllib.parse
 import warnings
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -55,19 +55,24 @@ def temporary_name(name: str) -> str:
 
 
 def write_atomically(
-    path: Path, data: bytes | memoryview | mmap.mmap, *, may_overwrite: bool = False
+    path: Path, data: bytes | memoryview, sources: Iterable[Path], *, may_overwrite: bool = False
 ) -> None:
-    """may_overwrite: on a mount without rename, write over an existing file rather than fail."""
-    files = _core.StagedFiles("")
+    """Replace a file by one that only those may read who may read all ``sources``.
+
+    may_overwrite: on a mount without rename, write over an existing file rather than fail.
+    """
+    files, access = _core.StagedFiles(""), _core.Access()
     with errors_name(path), contextlib.ExitStack() as stack:
         stack.callback(files.discard)
+        for source in sources:
+            access.limit(source)
         # Locks may be local to each machine, so machines that save one file use different names.
-        owner, exists = ascii(os.uname().nodename), path.exists()
+        owner, is_limited = ascii(os.uname().nodename), path.exists() or not access.is_public()
         descriptor, temporary = _core.create_temporary_for(
-            path, 0o600 if exists else 0o666, owner, files.has_temporary
+            path, 0o600 if is_limited else 0o666, owner, files.has_temporary
         )
         try:
-            if exists and not _core.copy_access(path, descriptor):
+            if is_limited and not access.give(descriptor, path):
                 problem = "its owner or group cannot be kept, so they may be unable to read it"
                 warnings.warn(f"{path}: {problem}", stacklevel=2)
             with open(descriptor, "wb", closefd=False) as file:

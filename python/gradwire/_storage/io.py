@@ -79,8 +79,11 @@ def read_file(file: Any) -> Bytes:
     return np.frombuffer(mapped, np.uint8)
 
 
-def write_file(file: Any, data: memoryview) -> None:
-    """Replace a regular file atomically, and write through anything else."""
+def write_file(file: Any, data: memoryview, source: Any = None) -> None:
+    """Replace a regular file atomically, and write through anything else.
+
+    source: the file that the data are made from; the new one is open to no more users.
+    """
     name = name_of(file)
     if not _is_path(file):
         with file_errors(name):
@@ -100,7 +103,7 @@ def write_file(file: Any, data: memoryview) -> None:
             target = os.path.realpath(path) if os.path.islink(path) else path
             if os.path.islink(target):
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-            write_atomically(Path(target), data, may_overwrite=True)
+            write_atomically(Path(target), data, _local_files(source), may_overwrite=True)
 
 
 def warn_if_misnamed(file: Any, extension: str) -> None:
@@ -111,6 +114,12 @@ def warn_if_misnamed(file: Any, extension: str) -> None:
             f"{name_of(file)} is a {extension} file, but is named like a {suffix} file",
             stacklevel=3,
         )
+
+
+def _local_files(file: Any) -> list[Path]:
+    """The path of a file or of an open file object, if it has a local one."""
+    name = file if _is_path(file) else getattr(file, "name", None)
+    return [local_path(name)] if _is_path(name) and url_of(name) is None else []
 
 
 def _is_path(file: Any) -> bool:

@@ -7,7 +7,7 @@ import errno
 import importlib
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,13 +25,18 @@ _LARGE_BYTES = 1 << 20
 
 
 class FolderStore(Store):
-    """A folder, which the first writer creates."""
+    """A folder, which the first writer creates. No new file has more readers than its manifest."""
+
+    sources: Sequence[str] = ()  #: other files that the next one is made from
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._path = Path(path)
 
     def __repr__(self) -> str:
         return str(self._path)
+
+    def _folder(self) -> Path:
+        return self._path
 
     def read(self, name: str) -> bytes | Bytes:
         with file_errors(self._path / name), open(self._path / name, "rb") as file:
@@ -51,7 +56,8 @@ class FolderStore(Store):
     def write(self, name: str, data: bytes | memoryview) -> None:
         with file_errors(self._path):
             self._path.mkdir(parents=True, exist_ok=True)
-        write_atomically(self._path / name, data)
+        sources = [self._path / x for x in ("manifest.json", *self.sources)]
+        write_atomically(self._path / name, data, sources)
 
     def remove(self, name: str) -> None:
         with file_errors(self._path / name):
@@ -103,9 +109,6 @@ class FsspecStore(Store):
             return super()._read_start(name, size)
 
     def _examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
-        # A subclass may store other bytes than it returns.
-        if type(self._fs).__module__ == "fsspec.implementations.local":
-            return FolderStore(self._path)._examine_file(name, may_read)
         try:
             self._fs.invalidate_cache(self._path or None)
             self._fs.invalidate_cache(self._place(name))
@@ -146,6 +149,9 @@ class FsspecStore(Store):
             except FileNotFoundError:
                 return []
             return [place.rstrip("/").rsplit("/", 1)[-1] for place in found]
+
+    def _folder(self) -> Path | None:
+        return Path(self._path) if "file" in _protocols(self._fs) else None
 
     def _place(self, name: str) -> str:
         return f"{self._path}/{name}" if self._path else name
@@ -259,6 +265,9 @@ def open_store(store: Any) -> Store:
             return FolderStore(path)
     elif hasattr(store, "cat_file") and hasattr(store, "pipe_file"):
         fs, path = _unwrapped(store, "")
+        # A subclass may store other bytes than it returns.
+        if type(fs).__module__ == "fsspec.implementations.local":
+            return FolderStore(path)
     else:
         kind = type(store).__name__
         raise ArgumentError(

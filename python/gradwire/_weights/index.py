@@ -39,12 +39,17 @@ class IndexStorage:
         with file_errors(name):
             return np.frombuffer(self._store._read_start(name, 32), np.uint8), False
 
-    def upload(self, name: str, content: Bytes, must_be_new: bool) -> bool:
-        # Other stores are promised bytes, which they may keep.
-        data: Any = content.data if isinstance(self._store, FolderStore) else content.tobytes()
-        if must_be_new:
-            return bool(self._store.write_if_absent(name, data))
-        self._store.write(name, data)
+    def upload(self, name: str, content: Bytes, must_be_new: bool, sources: list[str]) -> bool:
+        store = self._store
+        with contextlib.ExitStack() as stack:
+            if isinstance(store, FolderStore):
+                store.sources = sources
+                stack.callback(setattr, store, "sources", ())
+            # Other stores are promised bytes, which they may keep.
+            data: Any = content.data if isinstance(store, FolderStore) else content.tobytes()
+            if must_be_new:
+                return bool(store.write_if_absent(name, data))
+            store.write(name, data)
         return True
 
     def examine_file(self, name: str, may_read: bool) -> _core.FileStatus | None:
@@ -87,7 +92,7 @@ class Index(_core.StoreIndex):
 
     def __init__(self, store: Store) -> None:
         self.store, self._storage = store, IndexStorage(store)
-        super().__init__(self._storage)
+        super().__init__(self._storage, store._folder())
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Index, (self.store,)

@@ -94,7 +94,9 @@ def to_sparse_patch(
     if path is not None:
         warn_if_misnamed(path, ".safetensors")
         elements = sum(array.size for array in new.values())
-        _write_safetensors(path, patch, _metadata(patch, elements))
+        _write_safetensors(
+            path, patch, _metadata(patch, elements), frame if data is not frame else None
+        )
     return patch
 
 
@@ -138,10 +140,10 @@ def _metadata(patch: SparsePatch, elements: int) -> dict[str, str]:
 
 
 def _write_safetensors(
-    path: File, tensors: dict[str, NDArray[Any]], metadata: dict[str, str]
+    path: File, tensors: dict[str, NDArray[Any]], metadata: dict[str, str], source: Any
 ) -> None:
     raws = {name: raw_tensor(array) for name, array in tensors.items()}
     entries = [_core.SafetensorsEntry(name, x.dtype, x.shape) for name, x in raws.items()]
     header = _core.make_safetensors_header(entries, metadata)
     pieces = [np.frombuffer(header.data, np.uint8), *(raws[x.name].data for x in header.entries)]
-    write_file(path, np.concatenate(pieces).data)
+    write_file(path, np.concatenate(pieces).data, source)

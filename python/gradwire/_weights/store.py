@@ -9,6 +9,7 @@ import os
 import secrets
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import numpy as np
 
@@ -34,6 +35,10 @@ class Store:
     def read(self, name: str) -> bytes | mmap.mmap | Bytes:
         """Return the content of a file; raise FileNotFoundError, or FileError with ENOENT."""
         raise NotImplementedError
+
+    def _folder(self) -> Path | None:
+        """The local folder that has the files, whose access rights limit those of a checkout."""
+        return None
 
     def _read_start(self, name: str, size: int) -> bytes:
         return bytes(self.read(name)[:size])

@@ -109,4 +109,11 @@ bool Access::narrow(Rights& rights) const {
   return is_narrowed;
 }
 
+bool Access::give(int descriptor, const std::filesystem::path& path) const {
+  std::optional<Rights> rights = staging::rights_of(path);
+  if (rights) narrow(*rights);
+  if (!rights) rights = for_new(std::nullopt);
+  return !rights || staging::give_rights(*rights, descriptor, path);
+}
+
 }  // namespace gradwire::files

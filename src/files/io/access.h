@@ -29,6 +29,8 @@ class Access {
   std::optional<Rights> for_new(std::optional<mode_t> mode) const;
   /// Takes all rights from everyone else. Returns whether anyone had the right to read.
   bool narrow(Rights& rights) const;
+  /// Gives a new private file the rights for replacing `path`. Returns as staging::give_rights().
+  bool give(int descriptor, const std::filesystem::path& path) const;
 
  private:
   struct Source {

@@ -60,7 +60,7 @@ class Update {
         result_.version = index_->find(request_->version);
         LocalTensors local(request_->parse_local);
         const std::optional<VersionContent> held = held_version(local);
-        held ? write(*held) : restore(local);
+        held ? write(*held, {result_.version}) : restore(local);
       } catch (const Error&) {
         // A writer may have removed the files that the manifest listed. Open ones stay readable.
         if (is_version_open_ || attempt == kReadAttempts || !index_->refresh()) throw;
@@ -149,7 +149,7 @@ class Update {
     while (!is_version_open_) {
       const StoredFile& file = may_continue ? stored.open(local, needed) : stored.open();
       try {
-        write(content_of(file.frame(), true));
+        write(content_of(file.frame(), true), stored.files());
       } catch (const Error& error) {
         if (!stored.avoid_cause_of(error)) throw;
         is_version_open_ = false;
@@ -159,11 +159,24 @@ class Update {
     result_.unreadable = stored.unreadable();
   }
 
-  void write(const VersionContent& version) {
+  /// Who may read what the output's weights are made from, apart from the output itself.
+  Access access_to_sources(const UpdatePlan& plan, const std::vector<VersionFile>& files) const {
+    Access access = store_->access_to(files);
+    const fs::path& start = request_->start;
+    if (start.empty() || !plan.access_like.empty()) return access;
+    access &= Access::of(start);
+    const auto model = intact_model_in(start).value_or(versioning::LocalModel());
+    for (const auto& [name, tensors] : model.shards) access &= Access::of(start / name);
+    return access;
+  }
+
+  void write(const VersionContent& version, const std::vector<VersionFile>& files) {
     is_version_open_ = true;
     UpdatePlan plan = plan_update(version, *request_);
+    const Access access = access_to_sources(plan, files);
     if (request_->is_folder && !root_) {
       root_.emplace(output_, plan.folders, request_->may_replace);
+      root_->limit(".", access);
       if (!plan.access_like.empty()) root_->inherit_access();
       if (plan.access_like.empty() && is_new_) root_->adopt_root();
       root_->prepare(".");
@@ -177,7 +190,8 @@ class Update {
     }
     for (const auto& [path, text] : plan.warnings) warn(path, text);
     if (!root_) warn_of_other_copies(output_, request_->listener);
-    plan.is_other_file ? request_->write_other_file(*version.frame) : stage(version, plan, batch);
+    plan.is_other_file ? request_->write_other_file(*version.frame, access)
+                       : stage(version, plan, access, batch);
     if (root_) root_->create_empty();
     for (const auto& [path, text] : batch.files().spare_mounted()) {
       const fs::path file = path.lexically_relative(output_);
@@ -197,16 +211,20 @@ class Update {
   }
 
   /// A folder's files wait in the batch. A single file replaces the old one at once.
-  void stage(const VersionContent& version, const UpdatePlan& plan, OutputBatch& batch) {
+  void stage(const VersionContent& version, const UpdatePlan& plan, const Access& access,
+             OutputBatch& batch) {
     const Listener& listener = request_->listener;
     const bool is_lossy = version.frame != nullptr && is_inexact(*version.frame);
     std::optional<OutputFile> output;
-    const auto open = [&](const fs::path& name, std::optional<Attributes> attributes = {}) -> Sink {
+    const auto open = [&](const fs::path& name, const Access& sources,
+                          std::optional<Attributes> attributes = {}) -> Sink {
       Destination to{.path = output_, .overwrite = request_->may_replace, .follows_link = !root_};
       to.keeps_same = true;
+      to.access = sources;
       if (is_lossy) to.advice = kLossyAdvice;
       if (root_) {
         to.path = root_->prepare(name);
+        to.access = root_->beyond(sources, name);
         to.attributes = attributes;
         to.batch = &batch;
         to.access_like = plan.access_like;
@@ -225,15 +243,18 @@ class Update {
     listener.start(version.frame != nullptr ? version.frame->data_bytes()
                                             : result_.version.dense_bytes);
     for (const fs::path& name : plan.copied) {
-      open(name)(Mapping(request_->start / name).bytes());
+      fs::path source = request_->start;
+      Access own = Access::of(source);
+      for (const fs::path& component : name) own &= Access::of(source /= component);
+      open(name, own)(Mapping(source).bytes());
       close();
     }
     for (const auto& [path, header] : plan.shards) {
-      read_shard(version, plan, header, open(path.filename()));
+      read_shard(version, plan, header, open(path.filename(), access));
       close();
     }
     for (const LayoutFile* const file : plan.published) {
-      version.frame->read_file(*file, open(file->path, file->attributes));
+      version.frame->read_file(*file, open(file->path, access, file->attributes));
       close();
     }
   }

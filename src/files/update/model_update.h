@@ -25,7 +25,7 @@ struct UpdateRequest {
   Rename rename;
   LocalParser parse_local;
   /// If set, it writes raw data, and any output file that is not named like safetensors.
-  std::function<void(const FrameFile&)> write_other_file;
+  std::function<void(const FrameFile&, const Access&)> write_other_file;
   Listener listener;
 };
 

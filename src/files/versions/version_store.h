@@ -5,6 +5,7 @@
 #include <memory>
 #include <string>
 
+#include "files/io/access.h"
 #include "files/io/mapping.h"
 #include "gradwire/error.h"
 #include "gradwire/store.h"
@@ -29,7 +30,11 @@ inline constexpr int kReadAttempts = 16;
 
 class VersionStore : public versioning::Storage {
  public:
+  /// `folder` is empty unless the store is a local one.
+  explicit VersionStore(std::filesystem::path folder) : folder_(std::move(folder)) {}
+
   versioning::Index& index() { return index_; }
+  const std::filesystem::path& folder() const { return folder_; }
   virtual Fetch fetcher() = 0;
 
   /// All files that the current manifest lists, by ascending version.
@@ -44,7 +49,16 @@ class VersionStore : public versioning::Storage {
     }
   }
 
+  /// Who may read these files, as far as the system knows.
+  Access access_to(const std::vector<VersionFile>& files) const {
+    if (folder_.empty()) return {};
+    Access access = Access::of(folder_);
+    for (const VersionFile& file : files) access &= Access::of(folder_ / file.name());
+    return access;
+  }
+
  private:
+  std::filesystem::path folder_;
   versioning::Index index_{*this};
 };
 
