@@ -28,7 +28,7 @@ ALLOWED["frame"] = {"base"}
 ALLOWED["feedback"] = {"base"}
 ALLOWED["store"] = {"base"}
 # The command and the bindings share it. It is not installed.
-ALLOWED["files"] = {"store"}
+ALLOWED["files"] = {"base", "store"}
 # Know values, indices and symbols, no bytes.
 for part in ("select", "quantise", "transform"):
     ALLOWED[f"lossy/{part}"] = {"base"}

@@ -137,7 +137,7 @@ files::Published publish(Publisher& publisher, PythonStore& store,
                          const files::PublishOptions& options,
                          std::vector<files::GivenTensor> tensors,
                          const std::function<GivenTuple(std::size_t)>& read,
-                         const CompressOptions& coding) {
+                         const CompressOptions& coding, std::size_t expected_bytes) {
   GivenTuple current;
   files::TensorVersion version{
       .tensors = std::move(tensors),
@@ -148,6 +148,7 @@ files::Published publish(Publisher& publisher, PythonStore& store,
             return TensorView{.dtype = parse_dtype(dtype), .shape = shape, .data = span_of(data)};
           },
       .options = coding,
+      .expected_bytes = expected_bytes,
       .save = nullptr,
   };
   return publisher.publish(store, options, [&](const versioning::Plan& plan, StoredVersion* base) {

@@ -216,6 +216,21 @@ def test_a_base_that_does_not_decode_leads_to_an_anchor(tmp_path: Path, is_comma
     assert_same(gradwire.WeightSubscriber(store).checkout(), VERSIONS[3])
 
 
+def test_equal_weights_do_not_stand_in_for_a_lost_delta_with_new_settings(tmp_path: Path) -> None:
+    store, folder, served = tmp_path / "store", tmp_path / "folder", tmp_path / "served"
+    folder.mkdir()
+    (folder / "model.safetensors").write_bytes(model(VERSIONS[0]))
+    for theta in (1, 2):
+        (folder / "config.json").write_text(json.dumps({"rope_theta": theta}))
+        run("delta", "--chain", store, folder)
+    subscriber = gradwire.WeightSubscriber(store)
+    subscriber.update_checkpoint(served, 0)
+    (store / "00000001.delta.gw").unlink()
+    with pytest.raises(gradwire.FileError, match="version 1: "):
+        subscriber.update_checkpoint(served)
+    assert subscriber.version == 0
+
+
 def test_a_checkpoint_names_a_delta_that_does_not_decode_and_stays(tmp_path: Path) -> None:
     publish_all(store := tmp_path / "store", VERSIONS[:4])
     replace_delta_2(store)

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+
 from gradwire import _core
 from gradwire._coding.options import Coding, _whole_number, method_options, thread_count
 from gradwire._coding.spared import Exact, outlines
@@ -180,27 +182,37 @@ class WeightPublisher:
         coding, names = self._coding(), list(state)
         ranged = coding.sparing.names_needing_range(outlines(state)) if self._dtype else set()
         spared = coding.sparing.exact_names(state) if coding.error else set()
-        tensors, places = [], dict[Any, int]()
+        tensors, places, size = [], dict[Any, int](), 0
         for index, name in enumerate(names):
             with errors_name(None, name):
-                first = places.setdefault(location(state[name]) or name, index)
+                place = location(state[name])
+            first = places.setdefault(place or name, index)
+            size += state[name].nbytes if place and first == index else 0
             tensors.append(_core.GivenTensor(name, first, 0 if name in spared else coding.error))
+
+        copy = np.empty(0, np.uint8)
 
         def read(index: int) -> RawTensor:
             """Copy to the host, so that the delta, the hashes and the next reference agree."""
+            nonlocal copy
             name = names[index]
             with errors_name(None, name):
                 given = raw = raw_tensor(state[name])
                 is_cast = raw.dtype in adapt.FLOATS and not coding.sparing.is_listed_as_exact(name)
                 if self._dtype and is_cast:
                     raw = adapt.cast(raw, self._dtype, needs_range=name in ranged)
-            return raw._replace(data=raw.data.copy()) if raw is given else raw
+            if raw is not given:
+                return raw
+            if copy.size < raw.data.size:
+                copy = np.empty_like(raw.data)
+            copy[: raw.data.size] = raw.data
+            return raw._replace(data=copy[: raw.data.size])
 
         with self._index.writing() as is_locked:
             options = _core.PublishOptions(
                 version, self._anchor_every, self._rewind, self._keep, self._threads, is_locked
             )
-            done = self._writer.publish(self._index, options, tensors, read, coding.options)
+            done = self._writer.publish(self._index, options, tensors, read, coding.options, size)
         kind = "anchor" if done.has_anchor else "delta"
         return PublishReport(
             version, done.bytes, done.dense_bytes, done.changed, done.elements, kind

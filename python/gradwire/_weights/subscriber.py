@@ -7,7 +7,6 @@ import os
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, TypeVar
 
 from gradwire import _core
@@ -355,11 +354,11 @@ class WeightSubscriber:
         return placement, version
 
 
-def _warn(path: Path, text: str) -> None:
+def _warn(path: str | os.PathLike[str], text: str) -> None:
     warnings.warn(f"{path}: {text}", stacklevel=3)
 
 
-def _announce_wait(path: Path, text: str) -> None:
+def _announce_wait(path: str | os.PathLike[str], text: str) -> None:
     # A warning would be shown only once, and a filter could turn the wait into an error.
     logging.getLogger("gradwire").warning("gradwire: %s: %s", path, text)
 

@@ -89,15 +89,16 @@ class Update {
   }
 
   /// Whether the version has nothing besides its tensors that the output takes.
-  bool has_only_tensors(const std::string& name) try {
+  bool has_only_tensors(const VersionFile& file) try {
     const Fetch fetch = request_->fetch_start ? request_->fetch_start : store_->fetcher();
-    const SourceKind kind = peek_source_kind(fetch(name).bytes);
+    const SourceKind kind = peek_source_kind(fetch(file.name()).bytes);
     return kind == SourceKind::none || (request_->is_folder && kind != SourceKind::files);
   } catch (const Error& error) {
     // A store may be copied without the anchor that its subscribers have started from.
     const auto* const system = dynamic_cast<const SystemError*>(&error);
-    if (system == nullptr || system->number != ENOENT) return false;
-    warn(output_, "only its weights are known to be current, because the store lacks " + name);
+    if (file.base || system == nullptr || system->number != ENOENT) return false;
+    warn(output_,
+         "only its weights are known to be current, because the store lacks " + file.name());
     return true;
   }
 
@@ -125,7 +126,7 @@ class Update {
       request_->listener.advance(0);
     }
     if (versioning::state_hash(hashed) != wanted.state) return std::nullopt;
-    return has_only_tensors(delta.value_or(wanted).name()) ? std::optional(held) : std::nullopt;
+    return has_only_tensors(delta.value_or(wanted)) ? std::optional(held) : std::nullopt;
   }
 
   /// Returns the entries that the update reads, and adds the local files that may have them.

@@ -8,9 +8,9 @@
 #include <set>
 #include <vector>
 
-#include "store/continuation.h"
 #include "files/versions/local_tensors.h"
 #include "files/versions/stored_file.h"
+#include "store/continuation.h"
 
 namespace gradwire::files {
 

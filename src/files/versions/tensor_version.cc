@@ -4,6 +4,7 @@
 #include <cstdlib>
 #include <tuple>
 
+#include "base/huge_pages.h"
 #include "gradwire/delta.h"
 #include "gradwire/hash.h"
 
@@ -17,7 +18,9 @@ class MemoryArchive {
   /// Tensors with equal keys are tied: memory, error bound, hash, and the hash of the reference.
   using Key = std::tuple<std::size_t, double, std::uint64_t, std::optional<std::uint64_t>>;
 
-  explicit MemoryArchive(const CompressOptions& options) : writer_(options) {}
+  MemoryArchive(const CompressOptions& options, std::size_t expected_bytes) : writer_(options) {
+    if (resize(expected_bytes)) advise_huge_pages(data_.get(), capacity_);
+  }
 
   /// Returns how many elements differ from the reference.
   std::uint64_t add(const std::string& name, const TensorView& tensor, const Key& key,
@@ -44,6 +47,7 @@ class MemoryArchive {
     Bytes front;
     writer_.finish_drained(front, piece_);
     append_piece();
+    resize(size_);
     const auto bytes = std::span(data_.get(), size_).subspan(kFrontBytes - front.size());
     std::ranges::copy(front, bytes.begin());
     return {.bytes = bytes, .owner = std::move(data_), .is_private = true, .is_trusted = true};
@@ -54,19 +58,26 @@ class MemoryArchive {
   static constexpr std::size_t kFrontBytes = 64;
   static constexpr std::size_t kPieceBytes = std::size_t{1} << 20U;
 
-  void append_piece() {
+  bool resize(std::size_t capacity) {
     // NOLINTNEXTLINE(cppcoreguidelines-no-malloc,cppcoreguidelines-owning-memory)
-    void* const grown = std::realloc(data_.get(), size_ + piece_.size());
-    if (grown == nullptr) throw std::bad_alloc();
+    void* const block = std::realloc(data_.get(), capacity + 1);
+    if (block == nullptr) return false;
     std::ignore = data_.release();
-    data_.reset(static_cast<std::uint8_t*>(grown));
+    data_.reset(static_cast<std::uint8_t*>(block));
+    capacity_ = capacity;
+    return true;
+  }
+
+  void append_piece() {
+    const std::size_t needed = size_ + piece_.size();
+    if (needed > capacity_ && !resize(needed + (needed / 2))) throw std::bad_alloc();
     std::ranges::copy(piece_, data_.get() + size_);
     size_ += piece_.size();
   }
 
   ArchiveWriter writer_;
   std::map<Key, std::pair<std::size_t, DeltaReport>> added_;
-  std::size_t count_ = 0, size_ = kFrontBytes;
+  std::size_t count_ = 0, size_ = kFrontBytes, capacity_ = 0;
   Bytes piece_;
   std::unique_ptr<std::uint8_t, void (*)(void*)> data_{nullptr, std::free};
 };
@@ -78,8 +89,9 @@ class TensorEncoder {
         needs_anchor_(needs_anchor),
         base_(base),
         whole_(needs_anchor ? version.options
-                            : CompressOptions{.level = 0, .threads = version.options.threads}),
-        delta_(version.options) {}
+                            : CompressOptions{.level = 0, .threads = version.options.threads},
+               version.expected_bytes),
+        delta_(version.options, 0) {}
 
   EncodedVersion run() {
     const std::vector<GivenTensor>& tensors = version_->tensors;
@@ -111,7 +123,11 @@ class TensorEncoder {
   }
 
   std::span<std::uint8_t> scratch(std::size_t bytes) {
-    if (scratch_.size() < bytes) scratch_ = Bytes(bytes);
+    if (scratch_.size() < bytes) {
+      scratch_ = Bytes();
+      reserve_output(scratch_, bytes);
+      scratch_.resize(bytes);
+    }
     return std::span(scratch_).first(bytes);
   }
 

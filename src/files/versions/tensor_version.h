@@ -16,6 +16,7 @@ struct TensorVersion {
   /// Returns a tensor by its index. It stays unchanged until the next call.
   std::function<TensorView(std::size_t)> read;
   CompressOptions options;
+  std::size_t expected_bytes = 0;  ///< of all tensors; only speed depends on it
   /// As EncodedFile::save.
   std::function<bool(const SharedBytes&, const std::string& name, bool must_be_new)> save;
 };
