@@ -56,7 +56,7 @@ EncodedVersion encode_files(FolderStore& store, const Source& source,
     file.tag = plan.tag;
     Destination to = store.destination(file.name());
     to.check_inputs = check_inputs;
-    if (references != nullptr) to.access &= store.access_to(base->files());
+    if (references != nullptr) to.access &= store.access_to(base->files()).beyond(store.folder());
     const auto output = std::make_shared<OutputFile>(to, terminal());
     const EncodingReport result = write_archive(source, {options, references},
                                                 fmt::format("version {}", plan.version), *output);
