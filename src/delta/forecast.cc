@@ -20,7 +20,8 @@ constexpr std::size_t kProbedElements = 32, kPieceElements = 8;
 /// Returns a place in the k-th of `parts` parts of n elements, with `length` elements behind it. It
 /// is pseudo-random, so that the sample does not fall in step with rows or columns.
 std::size_t place_in_part(std::size_t n, std::size_t parts, std::size_t k, std::size_t length) {
-  const std::size_t first = n * k / parts, end = n * (k + 1) / parts;
+  const std::size_t first = n * k / parts;
+  const std::size_t end = n * (k + 1) / parts;
   return first + random_bits(parts, k) % (end - first - length + 1);
 }
 
@@ -37,7 +38,8 @@ bool has_many_changes(const Versions& versions) {
 
 bool is_chunk_unchanged(const Versions& versions, std::size_t chunk) {
   const std::size_t stride = frame::kMaxChunkElements * element_size(versions.dtype);
-  const std::size_t at = chunk * stride, bytes = std::min(stride, versions.result.size() - at);
+  const std::size_t at = chunk * stride;
+  const std::size_t bytes = std::min(stride, versions.result.size() - at);
   return std::memcmp(&versions.reference[at], &versions.result[at], bytes) == 0;
 }
 
@@ -55,7 +57,8 @@ struct ForecastSample {
     chunks.reserve(parts);
     reference.resize(parts * kPieceElements);
     std::vector<Word> result(reference.size());
-    std::size_t last_chunk = SIZE_MAX, kept = 0;
+    std::size_t last_chunk = SIZE_MAX;
+    std::size_t kept = 0;
     bool is_unchanged = false;
     for (std::size_t k = 0; k < parts; ++k) {
       const std::size_t first = place_in_part(n, parts, k, kPieceElements);
@@ -175,7 +178,7 @@ std::optional<Forecast> forecast_dense(const Versions& versions, const Sampling&
 }
 
 std::uint64_t count_changes(const Versions& versions, int threads) {
-  constexpr std::size_t kTaskBytes = std::size_t{4} << 20;
+  constexpr std::size_t kTaskBytes = std::size_t{4} << 20U;
   const std::size_t bytes = versions.result.size();
   std::atomic<std::uint64_t> changed = 0;
   parallel_for((bytes + kTaskBytes - 1) / kTaskBytes, threads, [&](std::size_t task, std::size_t) {

@@ -50,7 +50,9 @@ int note_object(dl_phdr_info* info, std::size_t /*size*/, void* objects) {
   LoadedObject& object = static_cast<std::vector<LoadedObject>*>(objects)->emplace_back();
   object.path = info->dlpi_name;
   for (const auto& header : std::span(info->dlpi_phdr, info->dlpi_phnum)) {
-    if (header.p_type != PT_LOAD || (header.p_flags & (PF_R | PF_W)) != PF_R) continue;
+    // NOLINTNEXTLINE(bugprone-signed-bitwise): The flags are macros of elf.h.
+    const bool is_constant = (header.p_flags & (PF_R | PF_W)) == PF_R;
+    if (header.p_type != PT_LOAD || !is_constant) continue;
     // NOLINTNEXTLINE(performance-no-int-to-ptr): The loader states addresses as numbers.
     const auto* const start = reinterpret_cast<const char*>(info->dlpi_addr + header.p_vaddr);
     object.segments.emplace_back(start, header.p_filesz);

@@ -24,12 +24,14 @@ struct FlagTokens {
   std::uint32_t bits = 0, length = 0;
 };
 
-/// [pending << 8 | byte], where `pending` common flags before the byte have no token yet.
+/// [pending << 8U | byte], where `pending` common flags before the byte have no token yet.
 template <unsigned kLowBits>
 constexpr auto kTokensOfFlags = [] {
   std::array<FlagTokens, 256U << kLowBits> table{};
   for (unsigned index = 0; index < table.size(); ++index) {
-    unsigned bits = 0, length = 0, pending = index >> 8;
+    unsigned bits = 0;
+    unsigned length = 0;
+    unsigned pending = index >> 8U;
     for (unsigned i = 0; i < 8; ++i) {
       if ((index >> i & 1U) != 0) {
         bits |= pending << (length + 1);
@@ -53,7 +55,7 @@ std::uint32_t write_by_table(const Bitmap& flags, unsigned inversion, BitWriter&
   const std::size_t whole = flags.size() / 16 * 2;
   unsigned pending = 0;
   const auto tokens_of = [&](unsigned byte) {
-    const FlagTokens tokens = kTokensOfFlags<kLowBits>[pending << 8 | byte];
+    const FlagTokens tokens = kTokensOfFlags<kLowBits>[pending << 8U | byte];
     // Not taking this from the table lets the next look-up start before this one has ended.
     const unsigned kept = pending & -static_cast<unsigned>(byte == 0);
     pending = (static_cast<unsigned>(std::countl_zero(byte)) + kept) % (1U << kLowBits);
@@ -111,7 +113,8 @@ constexpr auto kFlagsOfTokens = [] {
   std::array<std::uint64_t, 1U << kIndexBits> table{};
   for (unsigned index = 0; index < table.size(); ++index) {
     std::uint64_t flags = 0;
-    unsigned length = 0, count = 0;
+    unsigned length = 0;
+    unsigned count = 0;
     while (count + (1U << kLowBits) <= kMaxFlagsPerEntry) {
       const bool is_one = (index >> length & 1U) != 0;
       if (length + (is_one ? 1 : 1 + kLowBits) > kIndexBits) break;
@@ -119,7 +122,7 @@ constexpr auto kFlagsOfTokens = [] {
       if (!is_one) flags |= std::uint64_t{1} << (count - 1);
       length += is_one ? 1 : 1 + kLowBits;
     }
-    table[index] = flags << 16 | count << 8 | length;
+    table[index] = flags << 16U | count << 8U | length;
   }
   return table;
 }();
@@ -132,8 +135,8 @@ std::uint32_t read_by_table(BitReader& from, std::uint32_t count, std::uint8_t* 
   BitWriter out(flags);
   std::uint32_t left = count;
   const auto take = [&](std::uint64_t entry) {
-    out.put(entry >> 16, entry >> 8 & 255U);
-    left -= entry >> 8 & 255U;
+    out.put(entry >> 16U, entry >> 8U & 255U);
+    left -= entry >> 8U & 255U;
     in.skip(entry & 255U);
   };
   while (left >= kPerWindow * kMaxFlagsPerEntry && in.has_window()) {
@@ -147,7 +150,7 @@ std::uint32_t read_by_table(BitReader& from, std::uint32_t count, std::uint8_t* 
   }
   while (true) {
     const std::uint64_t entry = kFlagsOfTokens<kLowBits>[in.peek(kIndexBits)];
-    if ((entry >> 8 & 255U) > left) break;
+    if ((entry >> 8U & 255U) > left) break;
     take(entry);
   }
   out.finish();
@@ -174,7 +177,10 @@ void FlagCoder::reserve(std::size_t count) {
 
 void FlagCoder::write(const Bitmap& flags, const RunCode& code, BitWriter& out) {
   const std::uint64_t inversion = code.rare ? 0 : ~std::uint64_t{0};
-  if (code.low_bits == 0) return simd::dispatch([&] { write_plain(flags, inversion, out); });
+  if (code.low_bits == 0) {
+    simd::dispatch([&] { write_plain(flags, inversion, out); });
+    return;
+  }
   reserve(flags.size());
   std::uint32_t done = 0;
   const std::size_t listed = simd::dispatch([&] {

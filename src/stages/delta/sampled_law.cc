@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <cmath>
 #include <span>
 
 #include "stages/delta/rest.h"
@@ -12,8 +13,8 @@ namespace {
 /// A further question must save the bits of its code's parameters, and pay for its time. That grows
 /// with its answers, and more so with their bits. Steps of bytes consist of little but answers, so
 /// they get a lower price.
-double price_of_question(std::uint64_t answers, double bits, unsigned width) noexcept {
-  const double time = 0.002 * static_cast<double>(answers) + 0.012 * bits;
+double price_of_question(std::uint64_t asked, double answer_bits, unsigned width) noexcept {
+  const double time = 0.002 * static_cast<double>(asked) + 0.012 * answer_bits;
   return law_bits(1) - law_bits(0) + (width == 8 ? time / 3 : time);
 }
 
@@ -68,14 +69,16 @@ Law SizeHistogram::fit(unsigned width) const {
   for (const Bucket& bucket : buckets_) {
     if (bucket.count == 0) continue;
     const double mean = bucket.sum / static_cast<double>(bucket.count);
-    groups.push_back({.size = static_cast<std::uint64_t>(mean + 0.5), .count = bucket.count});
+    groups.push_back({.size = static_cast<std::uint64_t>(std::round(mean)), .count = bucket.count});
     asked += bucket.count;
   }
   const auto widest = static_cast<unsigned>(std::bit_width(groups.back().size));
   std::span<const SizeGroup> larger = groups;
-  Law law, best;
+  Law law;
+  Law best;
   law.changes = true;
-  double questions = 0, least = 0;
+  double questions = 0;
+  double least = 0;
   for (; law.depth <= kMaxDepth; ++law.depth) {
     std::uint64_t above = asked;
     if (larger.front().size == law.depth) {
@@ -83,8 +86,8 @@ Law SizeHistogram::fit(unsigned width) const {
       larger = larger.subspan(1);
     }
     law.codes[law.depth] = fit_run(asked, above, true);
-    const double answers = run_cost(law.codes[law.depth], asked, above);
-    questions += answers + price_of_question(asked, answers, width);
+    const double answer_bits = run_cost(law.codes[law.depth], asked, above);
+    questions += answer_bits + price_of_question(asked, answer_bits, width);
     const RestFit rest = law.depth == 0
                              ? fit_rests(larger, 1, 0, widest, width)
                              : fit_rests(larger, law.depth + 1, std::max(law.rest_bits, 1U) - 1,

@@ -19,7 +19,7 @@ constexpr std::array<std::uint64_t, 2> kMatrix{600, 701};
 float bell(std::uint64_t seed, std::size_t i) {
   const std::uint64_t bits = random_bits(seed, i);
   const std::uint64_t sum =
-      (bits & 0xffff) + (bits >> 16 & 0xffff) + (bits >> 32 & 0xffff) + (bits >> 48);
+      (bits & 0xffffU) + (bits >> 16U & 0xffffU) + (bits >> 32U & 0xffffU) + (bits >> 48U);
   return (static_cast<float>(sum) - 131070.F) * (0.02F / 37837.F);
 }
 
@@ -29,7 +29,9 @@ struct MovedWeights {
   Bytes before, after;
 
   MovedWeights(DType type, const std::function<float(std::size_t)>& share_of_row) : dtype(type) {
-    const std::size_t width = element_size(dtype), rows = kMatrix[0], columns = kMatrix[1];
+    const std::size_t width = element_size(dtype);
+    const std::size_t rows = kMatrix[0];
+    const std::size_t columns = kMatrix[1];
     before.resize(rows * columns * width);
     after.resize(before.size());
     const auto put = [=](float value, std::uint8_t* to) {

@@ -40,7 +40,8 @@ std::vector<std::uint16_t> places_of(const Bitmap& flags) {
 
 /// Both readers accept the same bits, and get the same flags from them.
 void expect_read_alike(const Bytes& bytes, std::uint32_t count, const RunCode& code) {
-  BitReader by_places = reader_of(bytes), by_table = reader_of(bytes);
+  BitReader by_places = reader_of(bytes);
+  BitReader by_table = reader_of(bytes);
   std::vector<std::uint16_t> places(count + kRunSlack);
   const auto set = read_runs(by_places, count, code, places.data());
   Bitmap flags;
