@@ -62,7 +62,7 @@ for group in "$@"; do
   fi
   case $group in
     demo) optional+=(iproute2) ;;
-    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf valgrind) ;;
+    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf valgrind zstd) ;;
     lint) extras+=(test lint) optional+=(libbenchmark-dev) ;;
     papers)
       optional+=(dataset-fashion-mnist)
@@ -70,7 +70,7 @@ for group in "$@"; do
       ;;
     wheel) required+=(bubblewrap qemu-user-static) ;;
     integrations) extras+=(test integrations) deepspeed=1 ;;
-    bench) extras+=(bench) optional+=(libbenchmark-dev) ;;
+    bench) extras+=(bench) optional+=(libbenchmark-dev zstd) ;;
     peers) extras+=(bench) optional+=(libbenchmark-dev libhtscodecs2) peers=1 ;;
     links) extras+=(bench pretrained) required+=(iproute2) ;;
     data) optional+=(dataset-fashion-mnist dict-gcide) ;;

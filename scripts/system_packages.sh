@@ -20,7 +20,7 @@ declare -A rpm_names=(
   [libbenchmark-dev]=google-benchmark-devel [libssl-dev]=openssl-devel [ccache]=ccache
   [iproute2]='iproute iproute-tc' [openssl]=openssl [pkgconf]=pkgconf-pkg-config
   [nftables]=nftables [bubblewrap]=bubblewrap [verilator]=verilator [yosys]=yosys
-  [valgrind]=valgrind
+  [valgrind]=valgrind [zstd]=zstd
 )
 
 # It prints this system's name for each of these packages that is not installed.

@@ -376,7 +376,7 @@ BENCHMARK_TESTS = {
     *("test_plugin_figures", "test_renewal", "test_peers", "test_lgc_controls"),
     *("test_host_cost", "test_long_runs", "test_pretrained_study", "test_replay", "test_study"),
     *("test_class_folders", "test_paper_capture", "test_bench_revision"),
-    "test_libtorch_bench",
+    *("test_libtorch_bench", "test_sweep"),
 }
 
 

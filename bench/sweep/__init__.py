@@ -1,0 +1,1 @@
+"""The CPU time of every feature, on inputs that nobody has tuned to."""
