@@ -178,6 +178,9 @@ class Search {
   }
 
  private:
+  /// A start places the parts with this shape, and only then tries others.
+  static constexpr int kUsualRow = 10;
+
   bool offer(const Point& point) {
     if (!is_inside(space_of(fields_), point)) return false;
     const std::uint64_t candidate = saved(moved_to(point, fields_));
@@ -199,23 +202,27 @@ class Search {
                      static_cast<int>(mode) / 2 * step;
     const int centre = 4 * edge + 2 * step;
     for (int mean = centre - 24; mean <= centre + 24; mean += 4) {
-      for (int row = 1; row < static_cast<int>(kShapes); row += 3) {
-        for (int median = 0; median < static_cast<int>(kMedians); median += 4) {
-          offer({row, median, mean});
-        }
-      }
+      for (int median = 0; median < static_cast<int>(kMedians); median += 4)
+        offer({kUsualRow, median, mean});
+    }
+    const Point start = best_;
+    for (int row = 1; row < static_cast<int>(kShapes); row += 3) {
+      for (const int move : {-4, 0, 4}) offer({row, start[1] + move, start[2]});
     }
   }
 
+  /// The medians of the parts lie on both sides of the plain fit's, give or take an octave.
   void start_with_mixtures() {
-    for (int low = 0; low < static_cast<int>(kMedians); low += 4) {
-      for (int high = low + 4; high < static_cast<int>(kMedians); high += 4) {
-        for (const int share : {8, 32, 56}) {
-          for (const int row : {6, 12}) {
-            for (const int other : {6, 12}) offer({row, low, other, high, share});
-          }
-        }
+    const auto plain = static_cast<int>(fields_.part.median);
+    for (int low = 0; low <= plain + 4; low += 4) {
+      const int first = std::max(low + 4, (plain - 1) / 4 * 4);
+      for (int high = first; high < static_cast<int>(kMedians); high += 4) {
+        for (const int share : {8, 32, 56}) offer({kUsualRow, low, kUsualRow, high, share});
       }
+    }
+    const Point start = best_;
+    for (const int row : {6, 12}) {
+      for (const int other : {6, 12}) offer({row, start[1], other, start[3], start[4]});
     }
   }
 
@@ -239,16 +246,20 @@ class Search {
   std::uint64_t most_saved_ = 0;
 };
 
-/// Bits that an ideal code spends beyond the entropy.
-std::uint64_t wasted_bits(std::span<const std::uint32_t> counts, std::uint64_t n,
-                          std::uint64_t total_weight, std::uint64_t saved) {
-  std::uint64_t certainty = 0;
-  for (const std::uint32_t count : counts) {
-    if (count != 0) certainty += std::uint64_t{count} * fixed_log2(count);
+/// Whether an ideal code by these weights wastes enough to pay for more bytes and their search.
+bool is_wasteful(std::span<const std::uint32_t> counts, std::span<const std::uint64_t> weights) {
+  std::uint64_t n = 0, total_weight = 0, saved = 0, certainty = 0;
+  for (std::size_t s = 0; s < counts.size(); ++s) {
+    total_weight += weights[s];
+    if (counts[s] == 0) continue;
+    n += counts[s];
+    saved += std::uint64_t{counts[s]} * fixed_log2(weights[s]);
+    certainty += std::uint64_t{counts[s]} * fixed_log2(counts[s]);
   }
+  if (n == 0) return false;
   const std::uint64_t cost = n * fixed_log2(total_weight) - saved;
   const std::uint64_t entropy = n * fixed_log2(n) - certainty;
-  return cost > entropy ? (cost - entropy) >> kLog2Bits : 0;
+  return cost >= entropy + ((32 + n / 128) << kLog2Bits);
 }
 
 }  // namespace
@@ -282,14 +293,17 @@ std::optional<GennormParameters> fit_gennorm_more(std::span<const std::uint32_t>
                                                   const GennormParameters& plain) {
   const Fields fields = unpack(plain);
   if (window_of(counts.size(), fields.layout) == 0) return std::nullopt;
-  std::uint64_t n = 0;
-  for (const std::uint32_t count : counts) n += count;
-  if (n == 0) return std::nullopt;
-  Search search(counts, fields);
-  const std::uint64_t total = kTotal + kFloor * counts.size() + kZeroWeights[fields.zero_class];
-  // More bytes take 16 bits and some thousand trials.
-  if (wasted_bits(counts, n, total, search.saved(fields)) < 32 + n / 128) return std::nullopt;
-  return pack(search.run());
+  const std::size_t size = counts.size();
+  std::array<std::uint64_t, kMaxAlphabet> weights;
+  fill_weights(fields, std::span(weights).first(size));
+  if (!is_wasteful(counts, weights)) return std::nullopt;
+  // More bytes do not change the weight of zero, so the waste must also be among the others.
+  std::array<std::uint32_t, kMaxAlphabet> others{};
+  std::ranges::copy(counts, others.begin());
+  others[size - 2] = 0;
+  weights[size - 2] = 0;
+  if (!is_wasteful(std::span(others).first(size), weights)) return std::nullopt;
+  return pack(Search(counts, fields).run());
 }
 
 std::vector<GennormParameters> gennorm_neighbours(const GennormParameters& parameters) {

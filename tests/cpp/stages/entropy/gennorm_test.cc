@@ -231,6 +231,12 @@ TEST(FitGennormMore, IsNotTriedWhereTwoBytesAreEnough) {
   EXPECT_FALSE(fit_gennorm_more(nothing, *fit_gennorm(nothing, {})));
 }
 
+TEST(FitGennormMore, IsNotTriedForZerosThatNoTableWouldFit) {
+  auto counts = laplace_counts(8.3, 16);
+  counts[14] = 3000000;
+  EXPECT_FALSE(fit_gennorm_more(counts, *fit_gennorm(counts, {})));
+}
+
 TEST(FitGennormMore, NeighboursDifferByOneStep) {
   EXPECT_EQ(gennorm_neighbours(parameters(0, 0)).size(), 2u) << "one row and one median";
   EXPECT_EQ(gennorm_neighbours(parameters(5 | 16 | 128, 20, 100)).size(), 6u);
