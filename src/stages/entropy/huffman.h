@@ -75,7 +75,7 @@ class HuffmanEncoder final : public SequenceEncoder {
 /// nothing past the span.
 bool decode_short_stream(const Values& lengths, ByteSpan stream, std::span<std::uint8_t> symbols);
 
-/// For sequences of about a thousand symbols at most. Reads nothing past the streams.
+/// For sequences of a few thousand symbols at most. Reads nothing past the streams.
 class ShortHuffmanDecoder final : public SequenceDecoder {
  public:
   ShortHuffmanDecoder(const Values& lengths, bool pairs);

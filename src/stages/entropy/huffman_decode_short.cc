@@ -2,6 +2,7 @@
 // time.
 
 #include <algorithm>
+#include <numeric>
 
 #include "base/bits.h"
 #include "stages/entropy/huffman.h"
@@ -10,11 +11,21 @@ namespace gradwire::entropy {
 
 ShortHuffmanDecoder::ShortHuffmanDecoder(const Values& lengths, bool pairs) : pairs_(pairs) {
   const auto codes = canonical_codes(lengths);
-  for (std::size_t s = 0; s < kMaxSymbols; ++s) {
-    if (lengths[s] == 0) continue;
-    const auto entry = static_cast<std::uint16_t>(s << 8 | lengths[s]);
-    for (std::size_t i = codes[s]; i < table_.size(); i += std::size_t{1} << lengths[s])
-      table_[i] = entry;
+  std::array<std::uint16_t, kMaxCodeLength + 2> next{};
+  std::array<std::uint8_t, kMaxSymbols> by_length;
+  for (const std::uint16_t length : lengths)
+    if (length > 0) ++next[length + 1U];
+  std::partial_sum(next.begin(), next.end(), next.begin());
+  for (std::size_t s = 0; s < kMaxSymbols; ++s)
+    if (lengths[s] > 0) by_length[next[lengths[s]]++] = static_cast<std::uint8_t>(s);
+  // The table for one more bit is the one before it twice over, with the codes of that length.
+  table_[0] = 0;
+  for (unsigned length = 1; length <= kMaxCodeLength; ++length) {
+    const std::size_t half = std::size_t{1} << (length - 1);
+    std::copy_n(table_.data(), half, table_.data() + half);
+    for (std::size_t k = next[length - 1]; k < next[length]; ++k)
+      table_[codes[by_length[k]]] =
+          static_cast<std::uint16_t>(unsigned{by_length[k]} << 8 | length);
   }
 }
 

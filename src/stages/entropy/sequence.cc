@@ -1,5 +1,6 @@
 #include "stages/entropy/sequence.h"
 
+#include <algorithm>
 #include <mutex>
 #include <vector>
 
@@ -11,8 +12,12 @@
 namespace gradwire::entropy {
 namespace {
 
-/// Below this, building the big lookup table costs more than it saves.
-constexpr std::uint64_t kShortSymbols = 1024;
+/// Whether building the large lookup table would cost more than it saves. A code of many symbols
+/// takes longer to build, and yields fewer symbols per lookup.
+bool is_short(const Table& table, std::uint64_t symbols) {
+  const auto unused = static_cast<std::uint64_t>(std::ranges::count(table.values, 0));
+  return symbols < 1024 + 8 * (kMaxSymbols - unused);
+}
 
 std::shared_ptr<const SequenceEncoder> new_encoder(const Table& table, std::uint64_t symbols) {
   if (table.coder == CoderId::ans) return std::make_shared<AnsEncoder>(table);
@@ -21,7 +26,7 @@ std::shared_ptr<const SequenceEncoder> new_encoder(const Table& table, std::uint
 
 std::shared_ptr<const SequenceDecoder> new_decoder(const Table& table, std::uint64_t symbols) {
   if (table.coder == CoderId::ans) return std::make_shared<AnsDecoder>(table);
-  if (symbols < kShortSymbols)
+  if (is_short(table, symbols))
     return std::make_shared<ShortHuffmanDecoder>(table.values, table.pairs);
   return std::make_shared<HuffmanDecoder>(table.values, table.pairs);
 }
