@@ -1,31 +1,66 @@
 #include "api/lossy_tensor.h"
 
 #include <algorithm>
+#include <array>
+#include <bit>
 #include <cmath>
 
 #include "base/fail.h"
+#include "base/numeric/lane_sum.h"
+#include "base/simd/simd.h"
 #include "lossy/codec/elements.h"
 
 namespace gradwire::api {
 namespace {
 
+constexpr std::size_t kComparedBlock = 1024;
+
+struct Comparison {
+  double squares = 0, error_squares = 0, largest_error = 0;
+  std::uint64_t nonzero = 0, kept_signs = 0;
+};
+
+/// Adds a block in several short loops, each of which vectorizes.
+inline void add_block(const float* values, const float* received, std::size_t n,
+                      Comparison& sums) noexcept {
+  std::uint32_t nonzero = 0, kept_signs = 0;
+  for (std::size_t i = 0; i < n; ++i) {
+    nonzero += static_cast<std::uint32_t>(values[i] != 0);
+    kept_signs += static_cast<std::uint32_t>(values[i] != 0) &
+                  static_cast<std::uint32_t>(std::copysign(1.0F, values[i]) * received[i] > 0);
+  }
+  sums.nonzero += nonzero;
+  sums.kept_signs += kept_signs;
+  sums.squares += sum_of_squares_in_lanes(values, n);
+
+  constexpr std::size_t kLanes = 8;
+  std::array<double, kComparedBlock> errors;
+  for (std::size_t i = 0; i < n; ++i) errors[i] = std::abs(double{received[i]} - double{values[i]});
+  for (; n % kLanes != 0; ++n) errors[n] = 0;
+  std::int64_t largest = 0;  // Magnitudes have the order of their bits.
+  for (std::size_t i = 0; i < n; ++i)
+    largest = std::max(largest, std::bit_cast<std::int64_t>(errors[i]));
+  sums.largest_error = std::max(sums.largest_error, std::bit_cast<double>(largest));
+  std::array<double, kLanes> lanes{};
+  for (std::size_t i = 0; i < n; i += kLanes)
+    for (std::size_t k = 0; k < kLanes; ++k) lanes[k] += errors[i + k] * errors[i + k];
+  for (const double lane : lanes) sums.error_squares += lane;
+}
+
 /// What the receiver of `body` has of a tensor of these values.
 void compare(std::span<const float> values, std::span<const float> received, LossyReport& report) {
-  double error_squares = 0, squares = 0;
-  std::uint64_t kept_signs = 0;
-  for (std::size_t i = 0; i < values.size(); ++i) {
-    const double value = values[i];
-    const double error = static_cast<double>(received[i]) - value;
-    squares += value * value;
-    error_squares += error * error;
-    report.largest_error = std::max(report.largest_error, std::abs(error));
-    report.nonzero += value != 0;
-    kept_signs += value * static_cast<double>(received[i]) > 0;
-  }
-  report.norm = std::sqrt(squares);
-  if (squares > 0) report.relative_l2 = std::sqrt(error_squares / squares);
-  if (report.nonzero > 0)
-    report.sign_agreement = static_cast<double>(kept_signs) / static_cast<double>(report.nonzero);
+  Comparison sums;
+  simd::dispatch([&] {
+    for (std::size_t i = 0; i < values.size(); i += kComparedBlock)
+      add_block(&values[i], &received[i], std::min(kComparedBlock, values.size() - i), sums);
+  });
+  report.largest_error = sums.largest_error;
+  report.nonzero = sums.nonzero;
+  report.norm = std::sqrt(sums.squares);
+  if (sums.squares > 0) report.relative_l2 = std::sqrt(sums.error_squares / sums.squares);
+  if (sums.nonzero > 0)
+    report.sign_agreement =
+        static_cast<double>(sums.kept_signs) / static_cast<double>(sums.nonzero);
 }
 
 /// `body` has bytes behind it that can be read.

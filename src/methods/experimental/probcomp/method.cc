@@ -2,6 +2,7 @@
 #include "methods/method.h"
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cmath>
 #include <limits>
@@ -13,21 +14,53 @@
 namespace gradwire::lossy {
 namespace {
 
+struct SplitSum {
+  double certain;  ///< how many magnitudes exceed the threshold
+  double rest;     ///< the sum of the others
+};
+
+/// It compares bits, because a choice between floats would not vectorize.
+SplitSum split_at(std::span<const float> values, float threshold) noexcept {
+  const auto bound = std::bit_cast<std::int32_t>(threshold);
+  const auto bits = [](float x) { return std::bit_cast<std::int32_t>(x) & INT32_MAX; };
+  std::uint32_t certain = 0;
+  for (const float x : values) certain += static_cast<std::uint32_t>(bits(x) > bound);
+  const double rest = sum_in_lanes(values.data(), values.size(), [&](float x) {
+    return double{std::bit_cast<float>(bits(x) & -static_cast<std::int32_t>(bits(x) <= bound))};
+  });
+  return {.certain = static_cast<double>(certain), .rest = rest};
+}
+
 /// Approaches from above the t with sum(min(1, |x| / t)) = count. Any t gives an unbiased result.
 float sampling_threshold(std::span<const float> values, double count) {
-  const auto sum = [values](const auto& term) {
-    return simd::dispatch([&] { return sum_in_lanes(values.data(), values.size(), term); });
-  };
   constexpr float kLargest = std::numeric_limits<float>::max();
   float t = kLargest;
   for (int pass = 0; pass < 16 && t > 0; ++pass) {
-    const double certain = sum([t](float x) { return double{std::fabs(x) > t ? 1.0F : 0.0F}; });
-    const double rest = sum([t](float x) { return double{std::fabs(x) > t ? 0 : std::fabs(x)}; });
+    const auto [certain, rest] = simd::dispatch([&] { return split_at(values, t); });
     if (certain + rest / double{t} >= 0.98 * count) break;
     t = static_cast<float>(std::min(rest / (count - certain), double{kLargest}));
   }
   // Most values sent are +-t, so it should be exact in the 16-bit formats.
   return std::bit_cast<float>(std::bit_cast<std::uint32_t>(t) & 0xffff0000U);
+}
+
+/// Takes each index with the probability |x| / t. No branch depends on a draw.
+void sample(std::span<const float> values, float t, const RandomKey& key, Indices& indices) {
+  constexpr std::size_t kBlock = 512;
+  indices.clear();
+  for (std::size_t first = 0; first < values.size(); first += kBlock) {
+    const auto start = static_cast<std::uint32_t>(first);
+    const auto n = static_cast<std::uint32_t>(std::min(kBlock, values.size() - first));
+    std::array<float, kBlock> units;
+    simd::dispatch([&] { random_units(key, start, n, units.data()); });
+    std::size_t taken = indices.size();
+    indices.resize(taken + n);
+    for (std::uint32_t i = 0; i < n; ++i) {
+      indices[taken] = start + i;
+      taken += static_cast<std::size_t>(!(units[i] * t >= std::fabs(values[first + i])));
+    }
+    indices.resize(taken);
+  }
 }
 
 SelectFunction magnitude_sampler(double exponent, bool is_unbiased) {
@@ -38,16 +71,10 @@ SelectFunction magnitude_sampler(double exponent, bool is_unbiased) {
     const double count = static_cast<double>(request.count) *
                          exponential(exponent * natural_log(kReferenceElements / n));
     const float t = count < n ? sampling_threshold(values, count) : 0;
-    const RandomKey key(request.seed, 0);
-    indices.clear();
-    for (std::size_t i = 0; i < values.size(); ++i) {
-      const auto index = static_cast<std::uint32_t>(i);
-      const float magnitude = std::fabs(values[i]);
-      if (random_unit(key, index) * t >= magnitude) continue;
-      indices.push_back(index);
-      if (is_unbiased)
-        request.rescaled->push_back(std::copysign(std::max(magnitude, t), values[i]));
-    }
+    sample(values, t, RandomKey(request.seed, 0), indices);
+    if (!is_unbiased) return;
+    for (const std::uint32_t i : indices)
+      request.rescaled->push_back(std::copysign(std::max(std::fabs(values[i]), t), values[i]));
   };
 }
 
