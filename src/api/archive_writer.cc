@@ -54,6 +54,9 @@ struct ArchiveWriter::State {
   api::NameSet names;
   api::WaitingTensors waiting;  ///< the last of the entries are theirs, still without a length
   api::LossyMemory lossy_memory;
+  /// The last lossy spec and its method. Parsing takes longer than coding a small tensor.
+  std::string lossy_spec;
+  lossy::MethodPtr lossy_method;
   api::DeltaMemory delta_memory;
   bool is_lossy = false;  ///< one of the bodies is
   bool is_delta = false;
@@ -184,7 +187,12 @@ void ArchiveWriter::add(std::span<const NamedTensor> tensors) {
 
 void ArchiveWriter::add_lossy(std::string_view name, const TensorView& tensor,
                               std::string_view spec, LossyReport* report) {
-  const auto method = lossy::parse_method(spec, lossy::Use::files).method;
+  lossy::MethodPtr& method = state_->lossy_method;
+  if (method == nullptr || spec != state_->lossy_spec) {
+    method.reset();  // It must not outlive its spec if something throws.
+    state_->lossy_spec = spec;
+    method = lossy::parse_method(spec, lossy::Use::files).method;
+  }
   api::check_tensor(tensor);
   state_->note_name(name);
   state_->encode_waiting();

@@ -37,9 +37,10 @@ def test_the_most_compressible_file_above_1_gib_opens_or_the_writer_says_how(tmp
     source.unlink()
 
 
-def test_memory_does_not_grow_with_the_file(tmp_path):
+@pytest.mark.parametrize("tensor_bytes", [1 << 20, 48 << 10])
+def test_memory_does_not_grow_with_the_file(tmp_path, tensor_bytes):
     size = 96 << 20
-    zeros(tmp_path / "m.safetensors", 96, 1 << 20)
+    zeros(tmp_path / "m.safetensors", size // tensor_bytes, tensor_bytes)
     for command in (
         "compress m.safetensors --method none -o m.gw",
         f"decompress m.gw -o {os.devnull}",

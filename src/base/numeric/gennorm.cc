@@ -4,6 +4,7 @@
 #include <cmath>
 #include <limits>
 #include <numbers>
+#include <utility>
 
 #include "base/numeric/portable_math.h"
 
@@ -83,15 +84,24 @@ double moment_ratio(double beta) noexcept {
 }
 
 double beta_of_ratio(double ratio) noexcept {
-  double low = kLeastBeta;
-  double high = kMostBeta;
-  if (!(ratio > moment_ratio(low))) return low;
-  if (ratio >= moment_ratio(high)) return high;
-  for (int step = 0; step < 50; ++step) {
-    const double middle = 0.5 * (low + high);
-    (moment_ratio(middle) < ratio ? low : high) = middle;
+  struct Point {
+    double beta, error;
+  };
+  const auto at = [ratio](double beta) { return Point{beta, moment_ratio(beta) - ratio}; };
+  Point low = at(kLeastBeta);
+  Point high = at(kMostBeta);
+  if (!(low.error < 0)) return kLeastBeta;
+  if (high.error <= 0) return kMostBeta;
+  // Bisection leaves an interval of 7%, from which secants reach the precision of the ratio.
+  for (int step = 0; step < 6; ++step) {
+    const Point middle = at(std::sqrt(low.beta * high.beta));
+    (middle.error < 0 ? low : high) = middle;
   }
-  return 0.5 * (low + high);
+  for (int step = 0; step < 8 && std::abs(high.error - low.error) > 1e-12 * ratio; ++step) {
+    const double slope = (high.error - low.error) / (high.beta - low.beta);
+    low = std::exchange(high, at(high.beta - high.error / slope));
+  }
+  return std::clamp(high.beta, kLeastBeta, kMostBeta);
 }
 
 double unit_alpha(double beta) noexcept {

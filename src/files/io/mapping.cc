@@ -1,6 +1,7 @@
 #include "files/io/mapping.h"
 
 #include <algorithm>
+#include <array>
 #include <cerrno>
 #include <fcntl.h>
 #include <functional>
@@ -18,6 +19,8 @@ namespace {
 struct LiveMappings {
   std::mutex mutex;
   std::map<std::uint8_t*, std::size_t, std::less<>> sizes;
+  /// The latest granules in which a small part was released, newest first. They are still resident.
+  std::array<std::span<std::uint8_t>, 3> postponed;
 };
 
 LiveMappings& live_mappings() {
@@ -51,6 +54,9 @@ Mapping::~Mapping() {
   if (size_ == 0) return;
   const std::scoped_lock lock(live_mappings().mutex);
   live_mappings().sizes.erase(data_);
+  for (std::span<std::uint8_t>& pages : live_mappings().postponed)
+    if (!std::less<>()(pages.data(), data_) && std::less<>()(pages.data(), data_ + size_))
+      pages = {};
   ::munmap(data_, size_);
 }
 
@@ -65,7 +71,15 @@ void release_pages(ByteSpan part) {
   const auto offset = static_cast<std::size_t>(part.data() - start);
   const std::size_t begin = offset / kGranule * kGranule;
   const std::size_t end = std::min(size, ((offset + part.size()) / kGranule + 1) * kGranule);
-  ::madvise(start + begin, end - begin, MADV_DONTNEED);
+  std::span pages(start + begin, end - begin);
+  if (part.size() < kGranule / 32 && pages.size() <= kGranule) {
+    // The next small tensor would map the same pages again, so they wait for other granules.
+    auto& postponed = live_mappings().postponed;
+    if (std::ranges::any_of(postponed, [&](auto other) { return other.data() == pages.data(); }))
+      return;
+    for (std::span<std::uint8_t>& slot : postponed) std::swap(slot, pages);
+  }
+  if (!pages.empty()) ::madvise(pages.data(), pages.size(), MADV_DONTNEED);
 }
 
 void concatenate(std::span<const ByteSpan> pieces, std::span<std::uint8_t> out) {

@@ -36,7 +36,7 @@ class Mapping {
 };
 
 /// Drops the pages around `part` from resident memory; they stay readable. Does nothing for memory
-/// outside a Mapping.
+/// outside a Mapping. For small parts that is postponed, with at most 6 MiB left resident in all.
 void release_pages(ByteSpan part);
 
 /// Copies the pieces to `out`, and releases their pages meanwhile.
