@@ -14,7 +14,7 @@ constexpr std::size_t kPairBlock = 64;  ///< So many symbols are sampled or sear
 constexpr std::uint32_t kBlocksPerStride = kPairSampleStride / kPairBlock;
 
 std::uint8_t pair_at(ByteSpan symbols, std::size_t at) noexcept {
-  return static_cast<std::uint8_t>(symbols[at] | symbols[at + 1] << 4U);
+  return static_cast<std::uint8_t>(unsigned{symbols[at]} | unsigned{symbols[at + 1]} << 4U);
 }
 
 /// The blocks follow the multiples of the golden ratio, so that they reach all columns.
@@ -46,10 +46,10 @@ class PairSet {
 
   /// Returns a bit for each pair of a block, which is set for those in the set.
   GRADWIRE_VECTOR std::uint32_t find(const std::uint8_t* block) const noexcept {
-    static constexpr std::array<Table, 2> kBits{{
-        {1, 2, 4, 8, 16, 32, 64, 128},
-        {0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 64, 128},
-    }};
+    static constexpr std::array<Table, 2> kBits{
+        Table{1, 2, 4, 8, 16, 32, 64, 128},
+        Table{0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 64, 128},
+    };
     const auto [first, second] = vec::load_planes(block);
     const vec::Vec found = (look_up(partners_[0], first) & look_up(kBits[0], second)) |
                            (look_up(partners_[1], first) & look_up(kBits[1], second));

@@ -69,7 +69,7 @@ class ByteCoder {
           kSigned ? 2U * t + (sign ^ prediction.signs[j] ^ prediction.row_sign) : t;
       const unsigned symbol = t < own.window_ && own.fields_.exact(word) ? coded : own.escape_;
       own.symbols_[at + j] = static_cast<std::uint8_t>(word == 0 ? own.zero_ : symbol);
-      const unsigned rest = word >> own.fields_.dropped & own.fields_.rest_mask;
+      const unsigned rest = unsigned{word} >> own.fields_.dropped & own.fields_.rest_mask;
       const unsigned record = kSigned ? rest : rest << 1U | sign;
       for (std::size_t k = 0; k != kPlanes; ++k)
         own.records_[k][at + j] = static_cast<std::uint8_t>(record >> 8 * k);
@@ -83,6 +83,17 @@ class ByteCoder {
   /// Shifts each byte left by one, and shifts in the top bit of the byte below.
   GRADWIRE_VECTOR static vec::Vec carry_in(vec::Vec bytes, vec::Vec below) {
     return bytes + bytes - vec::negative(below);
+  }
+
+  /// Returns the upper two byte planes. It leaves `lower` alone if there are no others but zeros.
+  GRADWIRE_VECTOR static vec::Pair load_upper(const std::uint8_t* bytes, vec::Pair& lower) {
+    if constexpr (kLayout == ByteLayout::f32_as_bf16) {
+      vec::Vec lost = vec::splat(0);
+      const vec::Pair upper = vec::load_upper_planes(bytes, lost);
+      if (!vec::any(lost)) [[likely]]
+        return upper;
+    }
+    return sizeof(Word) == 2 ? vec::load_planes(bytes) : vec::load_planes(bytes, lower);
   }
 
   GRADWIRE_VECTOR void store_records(vec::Pair upper, vec::Pair lower, std::size_t at) const {
@@ -124,8 +135,7 @@ class ByteCoder {
       const auto* const bytes = reinterpret_cast<const std::uint8_t*>(own.words_ + at + j);
       fetch_ahead(bytes, kLanes * sizeof(Word), kBytesAhead);
       vec::Pair lower{.low = vec::splat(0), .high = vec::splat(0)};
-      const vec::Pair upper =
-          sizeof(Word) == 2 ? vec::load_planes(bytes) : vec::load_planes(bytes, lower);
+      const vec::Pair upper = load_upper(bytes, lower);
       const vec::Vec t = own.residuals(
           upper, lower, vec::load(prediction.terms + j) + vec::splat(prediction.offset));
       vec::Vec coded = t;
@@ -167,18 +177,18 @@ void for_each_prediction(const ScaledRun& run, std::uint8_t zero, std::uint8_t* 
       return;
     }
     const int scale = p.has_scales ? run.grid->row_scales[row.row] : 0;
+    const int odd = scale % 2 != 0 ? 1 : 0;
     BlockPrediction prediction{
         .terms = kNoPrediction.data(),
         .signs = kNoPrediction.data(),
-        .offset = static_cast<std::uint8_t>((scale >> (p.halved ? 1 : 0)) + run.base),
+        .offset = static_cast<std::uint8_t>((p.halved ? (scale - odd) / 2 : scale) + run.base),
         .row_sign = 0,
     };
     for (std::size_t at = 0; at < row.n; at += kRowBlock) {
       const std::size_t n = std::min(row.n - at, kRowBlock);
       const std::uint64_t column = row.column + at;
       if (p.has_scales) {
-        prediction.terms =
-            column_terms.get(run, column, n, p.halved && scale % 2 != 0, terms.data());
+        prediction.terms = column_terms.get(run, column, n, p.halved && odd != 0, terms.data());
       }
       if (p.sign_mode == SignMode::rank_one) {
         prediction.signs = &run.grid->column_signs[column];
