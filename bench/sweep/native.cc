@@ -33,9 +33,11 @@ struct Task {
 class Job {
  public:
   explicit Job(const Task& task)
-      : tensor_{.dtype = gradwire::parse_dtype(task.dtype),
-                .shape = {task.dims, task.dim_count},
-                .data = {task.data, task.bytes}},
+      : tensor_{
+            .dtype = gradwire::parse_dtype(task.dtype),
+            .shape = {task.dims, task.dim_count},
+            .data = {task.data, task.bytes},
+        },
         frame_(gradwire::compress_bound(tensor_.dtype, task.bytes / element_size(tensor_.dtype))),
         restored_(task.bytes) {}
   Job(const Job&) = delete;

@@ -66,7 +66,7 @@ inline double sum_of_powers(std::span<const double> logs, std::span<const double
   const double least = -1000 / beta;  // The sum is at least 1, so such powers do not count.
   std::array<double, kLanes> sums{};
   for (std::size_t first = 0; first < logs.size(); first += kLanes) {
-    std::array<double, kLanes> x;
+    std::array<double, kLanes> x{};
     for (std::size_t i = 0; i < kLanes; ++i) x[i] = std::max(logs[first + i], least);
     for (std::size_t i = 0; i < kLanes; ++i)
       sums[i] += counts[first + i] * power_of_two(beta * x[i]);
@@ -123,7 +123,7 @@ struct Bracket {
 
 /// Tries every half octave, which includes the Laplace and the normal distribution.
 Bracket best_on_grid(const ProfileLikelihood& likelihood) {
-  std::array<Trial, 13> grid;
+  std::array<Trial, 13> grid{};
   for (unsigned i = 0; i < grid.size(); ++i) {
     const double beta = kLeastBeta * (1U << i / 2) * (i % 2 == 0 ? 1 : std::numbers::sqrt2);
     grid[i] = {.beta = beta, .cost = likelihood.cost(beta)};
@@ -131,9 +131,11 @@ Bracket best_on_grid(const ProfileLikelihood& likelihood) {
   static_assert(kMostBeta == kLeastBeta * 64);
   const auto best =
       static_cast<std::size_t>(std::ranges::min_element(grid, {}, &Trial::cost) - grid.begin());
-  return {.low = grid[best == 0 ? 0 : best - 1],
-          .best = grid[best],
-          .high = grid[std::min(best + 1, grid.size() - 1)]};
+  return {
+      .low = grid[best == 0 ? 0 : best - 1],
+      .best = grid[best],
+      .high = grid[std::min(best + 1, grid.size() - 1)],
+  };
 }
 
 /// Returns the step from `best` to the vertex of the parabola through three trials, or infinity.
@@ -149,10 +151,14 @@ double step_to_vertex(Trial best, Trial second, Trial third) {
 double refined(const ProfileLikelihood& likelihood, const Bracket& bracket) {
   constexpr double kSection = 2 - std::numbers::phi;
   const double tolerance = 5e-7 * bracket.best.beta;
-  Trial best = bracket.best, second = bracket.low, third = bracket.high;
+  Trial best = bracket.best;
+  Trial second = bracket.low;
+  Trial third = bracket.high;
   if (third.cost < second.cost) std::swap(second, third);
-  double low = bracket.low.beta, high = bracket.high.beta;
-  double last_step = high - low, earlier_step = last_step;
+  double low = bracket.low.beta;
+  double high = bracket.high.beta;
+  double last_step = high - low;
+  double earlier_step = last_step;
   while (std::max(high - best.beta, best.beta - low) > 2 * tolerance) {
     const double wider_side = (high - best.beta > best.beta - low ? high : low) - best.beta;
     double step = step_to_vertex(best, second, third);

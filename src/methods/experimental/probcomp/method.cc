@@ -21,12 +21,12 @@ struct SplitSum {
 
 /// It compares bits, because a choice between floats would not vectorize.
 SplitSum split_at(std::span<const float> values, float threshold) noexcept {
-  const auto bound = std::bit_cast<std::int32_t>(threshold);
-  const auto bits = [](float x) { return std::bit_cast<std::int32_t>(x) & INT32_MAX; };
+  const auto bound = std::bit_cast<std::uint32_t>(threshold);
+  const auto bits = [](float x) { return std::bit_cast<std::uint32_t>(x) & 0x7fffffffU; };
   std::uint32_t certain = 0;
   for (const float x : values) certain += static_cast<std::uint32_t>(bits(x) > bound);
   const double rest = sum_in_lanes(values.data(), values.size(), [&](float x) {
-    return double{std::bit_cast<float>(bits(x) & -static_cast<std::int32_t>(bits(x) <= bound))};
+    return double{std::bit_cast<float>(bits(x) & -static_cast<std::uint32_t>(bits(x) <= bound))};
   });
   return {.certain = static_cast<double>(certain), .rest = rest};
 }
@@ -47,11 +47,11 @@ float sampling_threshold(std::span<const float> values, double count) {
 /// Takes each index with the probability |x| / t. No branch depends on a draw.
 void sample(std::span<const float> values, float t, const RandomKey& key, Indices& indices) {
   constexpr std::size_t kBlock = 512;
+  std::array<float, kBlock> units{};
   indices.clear();
   for (std::size_t first = 0; first < values.size(); first += kBlock) {
     const auto start = static_cast<std::uint32_t>(first);
     const auto n = static_cast<std::uint32_t>(std::min(kBlock, values.size() - first));
-    std::array<float, kBlock> units;
     simd::dispatch([&] { random_units(key, start, n, units.data()); });
     std::size_t taken = indices.size();
     indices.resize(taken + n);
