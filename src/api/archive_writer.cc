@@ -1,6 +1,7 @@
 // ArchiveWriter of gradwire/frame.h.
 
 #include "api/added_tensors.h"
+#include "api/archive_sections.h"
 #include "api/delta_tensor.h"
 #include "api/frame_access.h"
 #include "api/lossy_tensor.h"
@@ -13,32 +14,8 @@
 #include "gradwire/frame.h"
 #include "lossless/repeats/encoder.h"
 #include "lossless/tensor_encoder.h"
-#include "stages/entropy/integer_array.h"
 
 namespace gradwire {
-namespace {
-
-/// The `source` section; empty for kind none.
-Bytes write_source(SourceKind kind, const Bytes& header,
-                   const std::vector<api::SourceTensor>& tensors, std::size_t attachments) {
-  if (attachments > 0 && kind != SourceKind::files)
-    fail(ErrorKind::invalid_argument, "finish: attachments require a source of kind files");
-  Bytes section;
-  if (kind == SourceKind::none) return section;
-  std::optional<api::DerivedHeader> derived;
-  if (kind == SourceKind::safetensors) derived = api::derive_safetensors(header, tensors);
-  const Bytes& text = derived ? derived->prefix : header;
-  ByteWriter out(section);
-  out.u8(static_cast<std::uint8_t>(kind));
-  out.u8(derived ? 1 : 0);
-  out.varint(text.size());
-  entropy::write_bytes(text, out);
-  if (derived) out.varint(derived->spaces);
-  if (kind == SourceKind::files) out.varint(attachments);
-  return section;
-}
-
-}  // namespace
 
 struct ArchiveWriter::State {
   CompressOptions options;
@@ -277,19 +254,14 @@ std::vector<std::uint8_t> ArchiveWriter::finish() {
 
 ArchiveWriter::State::Envelope ArchiveWriter::State::close() {
   encode_waiting();
-  const Bytes listing = frame::directory_bytes(entries);
-  Bytes directory;
-  ByteWriter out(directory);
-  out.varint(entries.size());
-  out.varint(listing.size());
-  entropy::write_bytes(listing, out);
   const auto flags =
       static_cast<std::uint16_t>((options.checksum ? frame::kChecksums : 0) |
                                  (is_lossy ? frame::kLossy : 0) | (is_delta ? frame::kDelta : 0));
   const std::size_t attachments = entries.size() - first_attachment.value_or(entries.size());
   std::vector<api::SourceTensor> listed;
   if (kind == SourceKind::safetensors) listed = sources.with_names(entries);
-  return {write_source(kind, header, listed, attachments), std::move(directory), flags};
+  return {api::write_source(kind, header, listed, attachments), api::write_directory(entries),
+          flags};
 }
 
 void ArchiveWriter::finish_into(std::vector<std::uint8_t>& frame) {

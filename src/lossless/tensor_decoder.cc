@@ -38,7 +38,11 @@ std::unique_ptr<ChunkDecoder> make_chunk_decoder(const frame::TensorBody& body) 
 }  // namespace
 
 TensorDecoder::TensorDecoder(const frame::TensorBody& body, bool verify)
-    : body_(&body), verify_(verify && body.checksums), chunks_(make_chunk_decoder(body)) {
+    : TensorDecoder(body, verify, make_chunk_decoder(body)) {}
+
+TensorDecoder::TensorDecoder(const frame::TensorBody& body, bool verify,
+                             std::unique_ptr<ChunkDecoder> chunks)
+    : body_(&body), verify_(verify && body.checksums), chunks_(std::move(chunks)) {
   if (verify_ && body.header.elements == 0) frame::verify_chunk(body, 0, {}, {});
 }
 

@@ -14,6 +14,8 @@ namespace gradwire::lossless {
 class TensorDecoder {
  public:
   TensorDecoder(const frame::TensorBody& body, bool verify);
+  /// `chunks` takes the place of the pipeline's own decoder, as the cores in hardware/ do.
+  TensorDecoder(const frame::TensorBody& body, bool verify, std::unique_ptr<ChunkDecoder> chunks);
 
   /// Writes chunk c's elements; `out` has exactly their bytes. Memory that the caller needs next
   /// may be fetched meanwhile.

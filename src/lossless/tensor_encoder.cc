@@ -56,7 +56,7 @@ std::span<Histograms> count_groups(const CompressOptions& options, const Plan& p
   return std::span(counts).first(groups);
 }
 
-/// Sections 1 to 6. An empty tensor has no encoder.
+/// Sections 1 to 6. An empty tensor has no encoder, nor have chunks that were coded elsewhere.
 Bytes write_head(const Plan& plan, const ChunkEncoder* encoder) {
   Bytes payload;
   Bytes head;
@@ -64,7 +64,7 @@ Bytes write_head(const Plan& plan, const ChunkEncoder* encoder) {
   ByteWriter tensor(payload);
   frame::write_tensor_header(plan.header, tensor);
   frame::write_section(frame::Section::tensor, payload, out);
-  if (plan.header.elements == 0) return head;
+  if (encoder == nullptr) return head;
   if (!plan.tables.empty())
     frame::write_section(frame::Section::tables, write_tables(plan.tables), out);
   encoder->write_sections(out);
@@ -123,6 +123,15 @@ class BodyWriter {
     reserve_output(out_, room);
     out_.resize(start_ + front);
     encode_chunks(*encoder, chunks, batch);
+    finish(plan, head, front);
+  }
+
+  void wrap(const Plan& plan, std::vector<frame::ChunkEntry> index, ByteSpan chunks) {
+    index_ = std::move(index);
+    const Bytes head = write_head(plan, nullptr);
+    const std::size_t front = write_front(plan, head, chunks.size()).size();
+    out_.resize(start_ + front);
+    ByteWriter(out_).bytes(chunks);
     finish(plan, head, front);
   }
 
@@ -330,6 +339,15 @@ void encode_tensor(const TensorView& tensor, const CompressOptions& options, boo
   const CompressOptions used = is_other_dtype ? options_for_other_dtypes(options) : options;
   Plans plans = make_plans(tensor, used);
   encode_planned(tensor, used, in_archive, plans, memory, out);
+}
+
+void wrap_chunks(const frame::TensorHeader& header, std::vector<frame::ChunkEntry> index,
+                 ByteSpan chunks, const CompressOptions& options, bool in_archive, Bytes& out) {
+  Plan plan;
+  plan.header = header;
+  const TensorView no_values;
+  EncoderMemory memory;
+  BodyWriter(no_values, options, in_archive, memory, out).wrap(plan, std::move(index), chunks);
 }
 
 void encode_planned(const TensorView& tensor, const CompressOptions& options, bool in_archive,

@@ -6,6 +6,7 @@
 
 #include <memory>
 
+#include "frame/tensor_body.h"
 #include "gradwire/compress.h"
 #include "lossless/chunk/bound.h"
 #include "lossless/chunk/histograms.h"
@@ -34,6 +35,11 @@ void encode_tensor(const TensorView& tensor, const CompressOptions& options, boo
 /// Afterwards plans.best is the plan that was written, with its tables.
 void encode_planned(const TensorView& tensor, const CompressOptions& options, bool in_archive,
                     Plans& plans, EncoderMemory& memory, Bytes& out);
+
+/// The same around chunks that were coded elsewhere, as by the cores in hardware/. Their pipeline
+/// must have no sections of its own, and checksums of coded bytes.
+void wrap_chunks(const frame::TensorHeader& header, std::vector<frame::ChunkEntry> index,
+                 ByteSpan chunks, const CompressOptions& options, bool in_archive, Bytes& out);
 
 /// A larger tensor is measured before it is written where two encodings compete, so that memory
 /// never holds both.

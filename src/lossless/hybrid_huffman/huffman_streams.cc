@@ -10,9 +10,6 @@ namespace {
 
 using StreamSizes = std::array<std::uint16_t, 4>;
 
-/// A short block has one stream, since each costs about two and a half bytes.
-constexpr unsigned streams_log2(std::size_t symbols) noexcept { return symbols < 1024 ? 0 : 2; }
-
 std::span<std::uint16_t> sizes_for(std::size_t symbols, StreamSizes& sizes) noexcept {
   return std::span(sizes).first(std::size_t{1} << streams_log2(symbols));
 }

@@ -8,6 +8,9 @@
 
 namespace gradwire::lossless::hybrid_huffman {
 
+/// A short block has one stream, since each costs about two and a half bytes.
+constexpr unsigned streams_log2(std::size_t symbols) noexcept { return symbols < 1024 ? 0 : 2; }
+
 void write_streams(const entropy::SequenceEncoder& encoder, ByteSpan symbols, ByteWriter& out);
 
 /// Up to entropy::kReadSlack bytes after the end of `in` must be readable. Decoding keeps the CPU
