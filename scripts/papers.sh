@@ -79,7 +79,7 @@ mpirun -n 2 "$mpi_train" "$@" "${runs[@]##*|}" </dev/null | tee "$results"
 cat <<'TEXT'
 
 These are short runs with one seed. docs/papers has each paper's claim and our full results.
-  make hardware               simulates and synthesizes the ANS coder (ANS-LIC)
+  make hardware               simulates and synthesizes the ANS coder (ANS-LIC) and H.Huff
   make reproduce PARTS=codec  measures the codec on ResNet-50, VGG16, ViT and BERT (minutes)
   make reproduce PARTS=study  trains with GenNorm, LGC and all other methods (hours)
   make reproduce PARTS=long   trains with DGC until convergence (hours)

@@ -8,7 +8,7 @@
 #   pretrained   fine-tuning DistilGPT2 (2.5 CPU hours)
 #   systems      policies, pipelines, gossip, masks, DiLoCo, deltas and sharding (half an hour)
 #   links        step times on emulated links; needs root (20 minutes)
-#   hardware     the ANS cores
+#   hardware     the ANS and H.Huff cores
 # IMAGES and TEXTS name data sets for `codec`, each with a folder per class; see bench/README.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -112,7 +112,7 @@ def test_other_files_rerun_only_the_stages_that_read_them(checkout):
         "README.md": {"pages", "cuda-pages", "cuda-realtime"},
         "src/README.md": {"pages"},
         "docs/guide/integrations.md": {"pages", "integrations"},
-        "hardware/tables.h": {"hardware"},
+        "hardware/ans/tables.h": {"hardware"},
     }.items():
         assert after_editing(checkout, name) == readers, name
 

@@ -27,7 +27,7 @@ module cores (
   logic [  6:0] flags[8];
 
   assign out_data = data[{decodes, lanes_log2}];
-  assign out_bytes = bytes[lanes_log2];
+  assign out_bytes = decodes ? 0 : bytes[lanes_log2];
   assign {table_ready, start_ready, in_ready, out_valid, out_last, done, error} =
       flags[{decodes, lanes_log2}];
 

@@ -1,7 +1,5 @@
 #include <fstream>
 #include <iostream>
-#include <iterator>
-#include <map>
 #include <optional>
 #include <string>
 
@@ -9,16 +7,15 @@
 
 #include "../tables.h"
 #include "bench.h"
+#include "bench/tensor_file.h"
 #include "frame_streams.h"
 #include "gradwire/compress.h"
 #include "gradwire/methods.h"
-#include "gradwire/safetensors.h"
 
 namespace gradwire::hardware {
 namespace {
 
 using entropy::Table;
-using Random = std::mt19937_64;
 
 Table table_of(const std::vector<std::uint64_t>& weights) {
   return {
@@ -69,27 +66,11 @@ std::string documented_spec() {
 
 /// Compresses each tensor of a file in tests/data.
 std::vector<Bytes> frames_of(const std::string& name, const std::string& spec) {
-  const std::string path = GRADWIRE_TESTS_DIR "/data/" + name + ".safetensors";
-  const std::optional<safetensors::Header> header = safetensors::read_header(path);
-  if (!header) throw std::runtime_error("cannot read " + path);
-  std::ifstream file(path, std::ios::binary);
-  const Bytes content(std::istreambuf_iterator<char>(file), {});
-  ByteReader in(content);
-  in.bytes("header", header->bytes.size());
+  const TensorFile file(GRADWIRE_TESTS_DIR "/data/" + name + ".safetensors");
   std::vector<Bytes> frames;
-  for (const safetensors::Entry& entry : header->entries) {
-    const std::map<std::string, DType> dtypes{
-        {"F32", DType::f32},
-        {"BF16", DType::bf16},
-        {"F16", DType::f16},
-    };
-    const TensorView tensor{
-        .dtype = dtypes.at(entry.dtype),
-        .shape = entry.shape,
-        .data = in.bytes("tensor", entry.bytes),
-    };
+  frames.reserve(file.tensors().size());
+  for (const TensorView& tensor : file.tensors())
     frames.push_back(compress(tensor, parse_method(spec)));
-  }
   return frames;
 }
 
@@ -103,11 +84,10 @@ class Cores : public ::testing::TestWithParam<unsigned> {
 
   /// Returns whether anything stalls.
   bool stall_at_random() {
-    const auto input = static_cast<unsigned>(random_() % 3 * 35);
-    const auto output = static_cast<unsigned>(random_() % 3 * 35);
-    encoder_.stall(input, output);
-    decoder_.stall(input, output);
-    return input + output > 0;
+    const Stalls stalls = Stalls::at_random(random_);
+    encoder_.stall(stalls);
+    decoder_.stall(stalls);
+    return stalls.input + stalls.output > 0;
   }
 
   /// Returns the cycles of the encoder and of the decoder.
