@@ -7,16 +7,8 @@
 #include "io/text.h"
 
 namespace gradwire::cli {
-namespace {
 
 namespace fs = std::filesystem;
-
-bool has_versions(const std::vector<std::string>& names) {
-  return std::any_of(names.begin(), names.end(),
-                     [](const auto& n) { return versioning::is_version_file(n); });
-}
-
-}  // namespace
 
 Destination FolderStore::destination(const std::string& name) const {
   Destination to{.path = path(name), .overwrite = true};
@@ -76,7 +68,8 @@ std::set<std::uint64_t> versions_of(const std::vector<VersionFile>& files) {
 
 bool is_version_store(const std::string& path) {
   std::error_code error;
-  return fs::is_directory(path, error) && has_versions(FolderStore(path).names());
+  return fs::is_directory(path, error) &&
+         std::ranges::any_of(FolderStore(path).names(), versioning::is_version_file);
 }
 
 }  // namespace gradwire::cli

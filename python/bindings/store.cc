@@ -79,7 +79,10 @@ class PythonStore : public files::VersionStore {
             nb::cast<std::pair<InputBytes, bool>>(backend_.attr(method)(name));
         const auto owner = std::make_shared<InputBytes>(array);
         return files::SharedBytes{
-            .bytes = span_of(array), .owner = owner, .is_private = is_private};
+            .bytes = span_of(array),
+            .owner = owner,
+            .is_private = is_private,
+        };
       } catch (const nb::python_error& error) {
         if (!error.matches(nb::module_::import_("gradwire.errors").attr("FileError"))) throw;
         int number = EIO;
@@ -182,7 +185,9 @@ void bind_stored_version(nb::module_& module) {
           "__init__",
           [](StoredVersion::Held* self, Count version, const std::string& state,
              const HeldTensors::Function& tensors, bool is_required) {
-            new (self) StoredVersion::Held{{}, std::make_shared<HeldTensors>(tensors), is_required};
+            new (self) StoredVersion::Held();
+            self->tensors = std::make_shared<HeldTensors>(tensors);
+            self->is_required = is_required;
             self->version.version = version;
             self->version.state = state;
           },

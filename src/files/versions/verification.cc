@@ -107,7 +107,8 @@ class StoreCheck {
     try {
       frame.read(index, current_.data);
     } catch (const Error& error) {
-      return cut_chain(k, error);
+      cut_chain(k, error);
+      return;
     }
     const TensorInfo& info = frame.info(index);
     current_.dtype = info.dtype;
