@@ -14,6 +14,7 @@
 #include "formats/shards.h"
 #include "formats/tensor_files.h"
 #include "gradwire/hash.h"
+#include "gradwire/model_folder.h"
 #include "gradwire/staging.h"
 #include "io/errors.h"
 #include "io/store_files.h"
@@ -65,6 +66,33 @@ void check_successor(const FrameFile& frame, const TensorFile& old) {
                    old.path()));
 }
 
+/// Throws if `content` lacks tensors of the file that it is to replace without -f. Even a delta
+/// vouches only for the tensors that it changes.
+void check_nothing_vanishes(ByteSpan content, const TensorFile& old, const RawLayout& raw) {
+  const auto read = [&](ByteSpan bytes) {
+    return read_source(old.file(), bytes, raw, Inflate::always);
+  };
+  const std::vector<std::string> lost = vanishing_tensors(read(old.input().bytes()), read(content));
+  const bool is_cut =
+      versioning::is_unparsed_model(old.path()) && content.size() < old.input().bytes().size();
+  if (lost.empty() && !is_cut) return;
+  const std::string what =
+      lost.empty()
+          ? "a part"
+          : fmt::format("tensor {}{}", in_quotes(lost.front()),
+                        lost.size() > 1 ? fmt::format(" and {} more", lost.size() - 1) : "");
+  fail(ErrorKind::invalid_argument,
+       fmt::format("lacks {} of {}, which would be lost; use -o instead of --in-place", what,
+                   old.path()));
+}
+
+/// What is neither .safetensors nor .npy has the type that the delta says.
+RawLayout raw_layout_of(const FrameFile& frame) {
+  RawLayout raw;
+  if (frame.kind() == SourceKind::raw && frame.size() > 0) raw.dtype = frame.info(0).dtype;
+  return raw;
+}
+
 /// Whether `output` keeps the extension of an old file whose name never told its format.
 bool keeps_misleading_name(const TensorFiles& former, const std::string& output) {
   if (!former.is_one_file()) return false;
@@ -93,7 +121,12 @@ class Application {
     for (const TensorFile* const base : references.holders(frame))
       destination.access &= outputs.access_for(delta, base->file(), base->input());
     if (flags_.in_place) refuse_store_file(destination);
-    if (flags_.in_place && !flags_.output.force) check_successor(frame, *former.files().front());
+    std::function<void(ByteSpan)> check;
+    if (flags_.in_place && !flags_.output.force) {
+      const TensorFile& old = *former.files().front();
+      check_successor(frame, old);
+      check = [&](ByteSpan content) { check_nothing_vanishes(content, old, raw_layout_of(frame)); };
+    }
     if (is_inexact(frame)) destination.advice = kLossyAdvice;
     destination.check_inputs = [&] {
       input.check_unchanged();
@@ -104,7 +137,7 @@ class Application {
     const std::string label =
         keeps_misleading_name(former, destination.path) ? flags_.old_path : shown_input(delta.path);
     try {
-      write_restored(frame, destination, label, flags_.output.quiet);
+      write_restored(frame, destination, label, flags_.output.quiet, check);
     } catch (const ReferenceError& error) {
       references.check_unchanged();
       explain(error, frame);
@@ -113,10 +146,8 @@ class Application {
   }
 
  private:
-  /// What is neither .safetensors nor .npy has the type that the delta says.
   const TensorFiles& open_former(const FrameFile& frame, Parser parser) {
-    RawLayout raw;
-    if (frame.kind() == SourceKind::raw && frame.size() > 0) raw.dtype = frame.info(0).dtype;
+    const RawLayout raw = raw_layout_of(frame);
     try {
       if (former_.empty())
         return former_.try_emplace(parser, former_files_, raw, Inflate::always).first->second;

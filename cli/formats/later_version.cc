@@ -2,10 +2,9 @@
 
 #include <algorithm>
 #include <array>
-#include <map>
 #include <set>
 
-#include "gradwire/budget.h"
+#include "gradwire/checkpoint.h"
 #include "gradwire/compress.h"
 #include "gradwire/delta.h"
 
@@ -27,29 +26,6 @@ bool has_similar_values(const FrameFile& frame, std::size_t index, const TensorV
 
 std::uint64_t elements_of(const SourceTensor& tensor) {
   return tensor.bytes() / element_size(tensor.dtype);
-}
-
-/// Whether at least half of the old bytes are in tensors that have a counterpart of their size, and
-/// the largest of these has one that is similar, or cast to another type.
-bool has_renamed_tensors(const FrameFile& frame, const Source& old) {
-  std::map<std::uint64_t, std::vector<std::size_t>> by_size;
-  for (std::size_t i = 0; i < frame.tensor_count(); ++i)
-    by_size[frame.info(i).elements].push_back(i);
-  std::uint64_t total = 0;
-  std::uint64_t matched = 0;
-  const SourceTensor* largest = nullptr;
-  for (const SourceTensor& tensor : old.tensors) {
-    total += tensor.bytes();
-    if (!by_size.contains(elements_of(tensor))) continue;
-    matched += tensor.bytes();
-    if (largest == nullptr || tensor.bytes() > largest->bytes()) largest = &tensor;
-  }
-  if (largest == nullptr || 2 * matched < total) return false;
-  Bytes scratch;
-  const TensorView values = largest->view(scratch);
-  return std::ranges::any_of(by_size.at(elements_of(*largest)), [&](std::size_t i) {
-    return frame.info(i).dtype != values.dtype || has_similar_values(frame, i, values);
-  });
 }
 
 /// Every lone array has the same name, so it must keep its size, the length of all axes but one, or
@@ -81,21 +57,24 @@ bool may_be_later_version(const FrameFile& frame, const Source& old) {
       frame.tensor_count() == 1 && (!frame.is_archive() || frame.info(0).name == kSingleName);
   if (is_lone_array && old.tensors.size() == 1 && old.tensors.front().name == kSingleName)
     return is_same_array(frame, old.tensors.front());
-  std::set<std::string_view> names;
-  std::uint64_t old_elements = 0;
+  return true;
+}
+
+std::vector<std::string> vanishing_tensors(const Source& old, const Source& next) {
+  const auto names_in = [](const Source& source) {
+    std::vector<std::string> names;
+    names.reserve(source.tensors.size());
+    for (const SourceTensor& tensor : source.tensors) names.push_back(tensor.name);
+    return names;
+  };
+  std::set<std::string> kept;
+  for (const auto& [name, former] : versioning::match_names(names_in(next), names_in(old)))
+    kept.insert(former);
+  std::vector<std::string> lost;
   for (const SourceTensor& tensor : old.tensors) {
-    names.insert(tensor.name);
-    if (!is_scale_or_optimizer_state(tensor.name)) old_elements += elements_of(tensor);
+    if (tensor.bytes() > 0 && !kept.contains(tensor.name)) lost.push_back(tensor.name);
   }
-  const std::size_t count = frame.tensor_count();
-  std::size_t shared = 0;
-  std::uint64_t elements = 0;
-  for (std::size_t i = 0; i < count; ++i) {
-    shared += names.count(frame.info(i).name);
-    if (!is_scale_or_optimizer_state(frame.info(i).name)) elements += frame.info(i).elements;
-  }
-  if (shared < names.size() && 2 * elements < old_elements) return false;
-  return 2 * shared >= std::min(names.size(), count) || has_renamed_tensors(frame, old);
+  return lost;
 }
 
 }  // namespace gradwire::cli

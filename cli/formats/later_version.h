@@ -5,9 +5,11 @@
 
 namespace gradwire::cli {
 
-/// Whether a frame without deltas, and so without a hash of its old version, resembles `old`: it
-/// has mostly the same tensor names, or similar values under other names. It may drop buffers or
-/// tied copies, but must keep half of the model's elements. Optimizer state does not count.
+/// Whether a frame without deltas, and so without a hash of its old version, is of the kind of
+/// `old`: both have tensors or neither has, and a lone array resembles the old one.
 bool may_be_later_version(const FrameFile& frame, const Source& old);
+
+/// The tensors of `old` that `next` lacks, also under the name that a wrapper would give them.
+std::vector<std::string> vanishing_tensors(const Source& old, const Source& next);
 
 }  // namespace gradwire::cli

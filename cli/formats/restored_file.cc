@@ -127,7 +127,8 @@ Bytes header_for(const std::string& path, TensorInfo tensor) {
 }
 
 void write_restored(const FrameFile& frame, const Destination& destination,
-                    const std::string& label, bool is_quiet) {
+                    const std::string& label, bool is_quiet,
+                    const std::function<void(ByteSpan)>& check) {
   frame.check_references();
   frame.check_budget();
   // A file that gets its own extension back is as well named as it ever was.
@@ -141,6 +142,7 @@ void write_restored(const FrameFile& frame, const Destination& destination,
   const Bytes header = is_bare ? header_for(destination.path, frame.info(0)) : frame.header();
   OutputFile output(destination, terminal());
   write_content(frame, header, output, label);
+  if (check) check(output.content());
   output.commit();
   print_written(output.path(), output.size(), is_quiet);
 }

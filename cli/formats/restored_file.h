@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <string>
 
@@ -21,8 +22,10 @@ Bytes header_for(const std::string& path, TensorInfo tensor);
 /// Writes the source file; of a folder, the main file. A raw tensor gets the header that the path
 /// asks for. Prints path and size unless quiet. `label` is the path of the archive. Throws
 /// Error(invalid_argument) if the user named the output like a format that it does not have.
+/// `check`, if set, gets the finished content, and throws to prevent its commit.
 void write_restored(const FrameFile& frame, const Destination& destination,
-                    const std::string& label, bool is_quiet);
+                    const std::string& label, bool is_quiet,
+                    const std::function<void(ByteSpan)>& check = {});
 
 /// Appends the source file to what `output` holds.
 void append_restored(const FrameFile& frame, OutputFile& output, const std::string& label);

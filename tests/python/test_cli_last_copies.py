@@ -239,7 +239,7 @@ def write_versions(new):
         {"q": VALUES[2], "k": VALUES[3], "bias": VALUES[3, 0]},
         {name: values.astype("f2") for name, values in MODEL.items()},
         {f"module.{name}": nudged(values) for name, values in MODEL.items()},
-        {"q": VALUES[3], "added": VALUES[2]},
+        {**MODEL, "q": VALUES[3], "added": VALUES[2]},
         VALUES[3],
         VALUES[:2].reshape(-1, 96),
         {f"module.{name}": values.astype("f2") for name, values in MODEL.items()},
@@ -249,19 +249,12 @@ def write_versions(new):
         VALUES[3].reshape(-1),
         {"q": VALUES[2], "k": VALUES[3, :1], "bias": VALUES[3, 0]},
         {"q": VALUES[2, :9], "k": VALUES[3, :9], "bias": VALUES[3, 0]},
-        {"q": VALUES[2], "bias": VALUES[3, 0], "head": VALUES[3, :1]},
-        {"module.q": nudged(VALUES[0]), "fused": np.append(VALUES[1], VALUES[2, 0])},
         {"module.q": nudged(VALUES[0]), "module.k": VALUES[1], "module.bias": VALUES[2, 0, :9]},
-        {"q": VALUES[0], "k": VALUES[1]},
-        {"q": VALUES[0].astype("f2"), "k": VALUES[1].astype("f2")},
-        {"module.q": VALUES[0].astype("f2"), "module.k": VALUES[1].astype("f2")},
-        {"q": VALUES[3], "bias": VALUES[3, 0, :48]},
     ],
     ids=[
-        *("trained", "all new", "cast", "renamed", "half of the names", "array", "grown array"),
+        *("trained", "all new", "cast", "renamed", "added", "array", "grown array"),
         *("renamed and cast", "fewer rows", "fewer columns", "no rows", "flattened"),
-        *("smaller tensor", "pruned", "another head", "renamed and fused", "renamed and smaller"),
-        *("no buffer", "cast without a buffer", "renamed without a buffer", "half of the elements"),
+        *("smaller tensor", "pruned", "renamed and smaller"),
     ],
 )
 def test_deltas_and_exact_later_versions_apply_in_place_without_force(new, command):
@@ -313,13 +306,39 @@ def with_adam(weights):
 
 
 @pytest.mark.parametrize("command", ["delta old new", "compress new"])
-@pytest.mark.parametrize(("prefix", "dtype"), [("", "f4"), ("", "f2"), ("module.", "f4")])
-def test_weights_replace_their_training_checkpoint_in_place(prefix, dtype, command):
-    write_versions({prefix + name: nudged(values).astype(dtype) for name, values in MODEL.items()})
-    Path("old").write_bytes(model(with_adam(MODEL)))
+@pytest.mark.parametrize(
+    ("old", "new", "lost"),
+    [
+        (MODEL, {"q": VALUES[0], "k": VALUES[1]}, "'bias' of"),
+        (MODEL, {"q": nudged(VALUES[0]), "added": VALUES[2]}, "'k' and 1 more"),
+        (MODEL, {"module.q": VALUES[0].astype("f2"), "module.k": VALUES[1]}, "'bias' of"),
+        (MODEL, {"q": VALUES[0], "fused": np.append(VALUES[1], VALUES[2, 0])}, "'k' and 1 more"),
+        (with_adam(MODEL), MODEL, "'optimizer.state.0.exp_avg' and 5 more"),
+    ],
+    ids=["shard", "another head", "renamed shard", "fused", "no optimizer state"],
+)
+def test_tensors_vanish_in_place_only_with_force(old, new, lost, command):
+    Path("old").write_bytes(model(old))
+    Path("new").write_bytes(model(new))
     works(f"{command} -o step.gw")
-    works("apply --in-place old step.gw")
+    assert f"lacks tensor {lost}" in refused("apply --in-place old step.gw")
+    works("apply --in-place old step.gw -f")
     assert Path("old").read_bytes() == Path("new").read_bytes()
+
+
+@pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
+def test_arrays_of_a_zip_file_vanish_in_place_only_with_force(save):
+    save("old.npz", **MODEL)
+    save("new.npz", q=VALUES[0], k=VALUES[1])
+    works("delta old.npz new.npz -o step.gw")
+    assert "lacks tensor 'bias'" in refused("apply --in-place old.npz step.gw")
+
+
+def test_a_model_of_an_unparsed_format_shrinks_in_place_only_with_force():
+    Path("old.gguf").write_bytes(b"GGUF" + VALUES.tobytes())
+    Path("new.gguf").write_bytes(b"GGUF" + VALUES[0].tobytes())
+    works("compress new.gguf -o step.gw")
+    assert "lacks a part" in refused("apply --in-place old.gguf step.gw")
 
 
 @pytest.mark.parametrize("old", [MODEL, with_adam(MODEL)], ids=["weights", "checkpoint"])
