@@ -8,6 +8,7 @@
 #include "commands/commands.h"
 #include "commands/options.h"
 #include "files/formats/frame_file.h"
+#include "formats/file_format.h"
 #include "formats/restored_file.h"
 #include "formats/shards.h"
 #include "io/errors.h"
@@ -60,6 +61,13 @@ class Decompression {
     if (flags_.selects())
       fail(ErrorKind::invalid_argument, "--tensor and --range do not take concatenated files");
     Destination destination = outputs.next_restored(file, input, SourceKind::files);
+    const SourceKind first = FrameFile(frames.front(), options_).kind();
+    if (format_by_name(destination.path) == FileFormat::safetensors &&
+        (first == SourceKind::none || first == SourceKind::safetensors)) {
+      fail(ErrorKind::invalid_argument,
+           "holds several files, which one after the other are no .safetensors file; choose "
+           "another -o");
+    }
     const auto is_lossy = [&](ByteSpan bytes) { return FrameFile(bytes, options_).is_lossy(); };
     if (std::ranges::any_of(frames, is_lossy)) destination.advice = kLossyAdvice;
     OutputFile output(destination, terminal());

@@ -53,7 +53,7 @@ FileReport report_frame(std::span<const std::uint8_t> bytes, const DecompressOpt
   FileReport report;
   report.kind = frame.kind();
   report.file_bytes = bytes.size();
-  report.source_header_bytes = frame.header().size();
+  report.source_header_bytes = frame.header_bytes();
   Progress progress(shown_input(path), frame.data_bytes());
   std::vector<std::uint8_t> data;
   for (std::size_t i = 0; i < frame.size(); ++i) {

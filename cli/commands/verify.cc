@@ -19,7 +19,7 @@ namespace {
 
 void verify_frame(const InputFile& file, const InputBytes& input, const FrameFile& frame,
                   const VerifyFlags& flags) {
-  const std::uint64_t total = frame.header().size() + frame.data_bytes();
+  const std::uint64_t total = frame.header_bytes() + frame.data_bytes();
   frame.check_budget();
   Progress progress(shown_input(file.path), total);
   bool has_checksums = true;

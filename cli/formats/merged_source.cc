@@ -109,6 +109,7 @@ void MergedSource::add_main_file(const std::vector<const TensorFile*>& shards) {
       for (const SourceTensor& tensor : shard->source().tensors) end += tensor.bytes();
     }
     header = header_ = with_length(entries.dump());
+    if (header.size() - safetensors::kLengthBytes > safetensors::kMaxTextBytes) return;
   }
   LayoutFile file = add(interleaved(header, {}), "", std::nullopt);
   for (std::size_t i = 0; i < weight_count_; ++i)

@@ -36,7 +36,10 @@ struct Header {
   std::vector<std::uint8_t> bytes;
 };
 
-/// Returns the header for data in the given order.
+/// The bytes that precede the data of these tensors, even if the format does not allow so many.
+std::uint64_t header_size(const std::vector<Entry>& entries);
+/// Returns the header for data in the given order. Throws Error(limit) or Error(unsupported) for
+/// one that the safetensors library would refuse.
 Header make_header(std::vector<Entry> entries, Metadata metadata = {});
 /// Puts wider elements first, so that each tensor begins at a multiple of its element's size.
 Header make_aligned_header(std::vector<Entry> entries, Metadata metadata);

@@ -24,6 +24,34 @@ std::uint64_t elements_of(const std::vector<std::uint64_t>& shape) {
   return std::accumulate(shape.begin(), shape.end(), std::uint64_t{1}, std::multiplies<>());
 }
 
+std::string header_text(const std::vector<Entry>& entries, const Metadata& metadata) {
+  std::string text = metadata.empty() ? "{" : R"({"__metadata__":)" + json_text(metadata);
+  std::uint64_t begin = 0;
+  for (const Entry& entry : entries) {
+    text += formatted(R"({}{}:{{"dtype":"{}","shape":[{}],"data_offsets":[{},{}]}})",
+                      text.size() > 1 ? "," : "", json_text(entry.name), entry.dtype,
+                      joined(entry.shape, ","), begin, begin + entry.bytes);
+    begin += entry.bytes;
+  }
+  text += '}';
+  while (text.size() % kLengthBytes != 0) text += ' ';
+  return text;
+}
+
+void check_entry(const Entry& entry) {
+  if (entry.name == "__metadata__") {
+    fail(
+        ErrorKind::unsupported,
+        "a .safetensors file cannot hold a tensor named '__metadata__', which the format reserves");
+  }
+  // The library multiplies the dimensions in order, also those of an empty tensor.
+  std::uint64_t product = 1;
+  for (const std::uint64_t length : entry.shape) {
+    if (__builtin_mul_overflow(product, length, &product))
+      fail(ErrorKind::limit, "a .safetensors file cannot hold the shape of '{}'", entry.name);
+  }
+}
+
 /// Returns fewer bytes if the file ends before.
 std::string start_of_file(const std::filesystem::path& path, std::uint64_t size) {
   std::ifstream file(path, std::ios::binary);
@@ -73,17 +101,19 @@ Entry entry_for(std::string name, DType dtype, std::vector<std::uint64_t> shape)
   return {.name = std::move(name), .dtype = word, .shape = std::move(shape), .bytes = bytes};
 }
 
+std::uint64_t header_size(const std::vector<Entry>& entries) {
+  return kLengthBytes + header_text(entries, {}).size();
+}
+
 Header make_header(std::vector<Entry> entries, Metadata metadata) {
-  std::string text = metadata.empty() ? "{" : R"({"__metadata__":)" + json_text(metadata);
-  std::uint64_t begin = 0;
-  for (const Entry& entry : entries) {
-    text += formatted(R"({}{}:{{"dtype":"{}","shape":[{}],"data_offsets":[{},{}]}})",
-                      text.size() > 1 ? "," : "", json_text(entry.name), entry.dtype,
-                      joined(entry.shape, ","), begin, begin + entry.bytes);
-    begin += entry.bytes;
+  for (const Entry& entry : entries) check_entry(entry);
+  const std::string text = header_text(entries, metadata);
+  if (text.size() > kMaxTextBytes) {
+    fail(ErrorKind::limit,
+         "a .safetensors file cannot hold these {} tensors: its header would have {} bytes, and "
+         "the format allows {}",
+         entries.size(), text.size(), kMaxTextBytes);
   }
-  text += '}';
-  while (text.size() % kLengthBytes != 0) text += ' ';
   Header header{.entries = std::move(entries), .metadata = std::move(metadata), .bytes = {}};
   for (unsigned i = 0; i < kLengthBytes; ++i)
     header.bytes.push_back(static_cast<std::uint8_t>(std::uint64_t{text.size()} >> (8 * i)));

@@ -29,6 +29,14 @@ void check_magic(std::span<const std::uint8_t> bytes) {
        fmt::format("not a gradwire file: it starts with{} instead of GRDW", found));
 }
 
+std::vector<safetensors::Entry> entries_for(std::span<const TensorInfo> tensors) {
+  std::vector<safetensors::Entry> entries;
+  entries.reserve(tensors.size());
+  for (const TensorInfo& tensor : tensors)
+    entries.push_back(safetensors::entry_for(tensor.name, tensor.dtype, tensor.shape));
+  return entries;
+}
+
 }  // namespace
 
 template <typename Work>
@@ -239,8 +247,13 @@ std::vector<std::uint8_t> FrameFile::header() const {
   return reader_->source_header();
 }
 
+std::uint64_t FrameFile::header_bytes() const {
+  return kind() == SourceKind::none ? safetensors::header_size(entries_for(infos_))
+                                    : header().size();
+}
+
 void FrameFile::check_budget() const {
-  std::uint64_t bytes = header().size();
+  std::uint64_t bytes = header_bytes();
   for (std::size_t i = 0; i < size(); ++i)
     if (!is_delta(i)) bytes += info(i).original_bytes;
   check_limit(bytes, default_file_limit(bytes_.size()));
@@ -291,11 +304,7 @@ const LayoutFile* find_main_file(const FrameFile& frame) {
 }
 
 std::vector<std::uint8_t> safetensors_header(std::span<const TensorInfo> tensors) {
-  std::vector<safetensors::Entry> entries;
-  entries.reserve(tensors.size());
-  for (const TensorInfo& tensor : tensors)
-    entries.push_back(safetensors::entry_for(tensor.name, tensor.dtype, tensor.shape));
-  return safetensors::make_header(std::move(entries)).bytes;
+  return safetensors::make_header(entries_for(tensors)).bytes;
 }
 
 std::vector<ByteSpan> split_frames(ByteSpan bytes) {

@@ -69,6 +69,8 @@ class FrameFile {
 
   /// What stands before the data in the restored file; made up for an archive without a source.
   std::vector<std::uint8_t> header() const;
+  /// Its size. Unlike header(), this works for tensors that safetensors cannot hold.
+  std::uint64_t header_bytes() const;
   /// Data of all tensors and attachments.
   std::uint64_t data_bytes() const { return data_bytes_; }
   /// Throws Error(limit) when header and tensors are more bytes than the caller of the program
