@@ -3,10 +3,10 @@
 #include <algorithm>
 #include <filesystem>
 #include <fnmatch.h>
+#include <utility>
 
 #include <fmt/format.h>
 
-#include "gradwire/budget.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -34,14 +34,16 @@ TensorOutline outline_of(const SourceTensor& tensor) {
 }  // namespace
 
 LossyScope::LossyScope(const CompressFlags& flags, const InputSet& inputs, const RawLayout& raw)
-    : flags_(&flags), has_arrays_(std::ranges::any_of(inputs.files, is_array_file_in_folder)) {
+    : flags_(&flags),
+      has_arrays_(std::ranges::any_of(inputs.files, is_array_file_in_folder)),
+      is_one_file_(inputs.is_one_file) {
   unmatched_.insert(flags.exact.begin(), flags.exact.end());
   unmatched_.insert(flags.lossy.begin(), flags.lossy.end());
   if (inputs.is_resumed) return;  // a pattern may be meant for a file that is done
   for (const InputFile& file : inputs.files) {
     if (unmatched_.empty()) return;
     if (!file.stamp || is_standard_stream(file.path)) {  // it can be read only once
-      checks_in_select_ = inputs.is_one_file;
+      checks_in_select_ = is_one_file_;
       return;
     }
     try {
@@ -100,8 +102,18 @@ std::vector<Spared> LossyScope::select(const InputFile& file, const Source& sour
   const bool is_for_one_array =
       has_method && file.is_named && outlines.size() == 1 && outlines.front().name == kSingleName;
   const bool by_size = !is_for_one_array && flags_->method.find("dense_") == std::string::npos;
-  std::vector<Spared> verdicts = spared_tensors(outlines, by_size);
   Bytes scratch;
+  ByteSpan last;
+  TensorValues values = [&](std::size_t i) {
+    release_pages(std::exchange(last, source.tensors[i].data));
+    return source.tensors[i].view(scratch).data;
+  };
+  // So is a limit, whatever the values of that array are.
+  const bool is_alone =
+      is_one_file_ && outlines.size() == 1 && outlines.front().name == kSingleName;
+  if (is_for_one_array || is_alone) values = nullptr;
+  std::vector<Spared> verdicts = spared_tensors(outlines, by_size, values);
+  release_pages(last);
   for (std::size_t i = 0; has_method && !is_for_one_array && i < verdicts.size(); ++i) {
     const SourceTensor& tensor = source.tensors[i];
     if (verdicts[i] != Spared::no) continue;

@@ -32,6 +32,7 @@ class LossyScope {
 
   const CompressFlags* flags_;
   bool has_arrays_;
+  bool is_one_file_;
   bool checks_in_select_ = false;
   std::set<std::string> unmatched_;
   std::size_t spared_ = 0;

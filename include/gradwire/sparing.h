@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -35,10 +36,24 @@ enum class Spared {
   yes,
 };
 
+/// Whether a name is that of quantization scales (`mlp.weight_scale_inv`) or of optimizer state
+/// (`state.0.exp_avg_sq`). Their small values matter as much as their large ones, so a small L2
+/// error can ruin them.
+bool is_scale_or_optimizer_state(std::string_view name);
+
+/// Whether no value is negative or NaN, and the smallest is less than half of the largest, as with
+/// variances and scales. False for dtypes other than f64, f32, bf16 and f16.
+bool has_values_of_scale(DType dtype, std::span<const std::uint8_t> data);
+
+/// Returns the elements of the tensor at an index. They need to stay only until the next call.
+using TensorValues = std::function<std::span<const std::uint8_t>(std::size_t)>;
+
 /// Spares quantization parameters, optimizer state, views that overlap, repeat elements or are
 /// finely strided, and with `by_size` small tensors. Whatever shares memory with a spared tensor is
-/// spared too, even against `exact`.
-std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool by_size = true);
+/// spared too, even against `exact`. With `values`, it finds optimizer moments under any name:
+/// tensors with the values of a scale, and others of their shape whose magnitudes differ widely.
+std::vector<Spared> spared_tensors(std::span<const TensorOutline> tensors, bool by_size = true,
+                                   const TensorValues& values = {});
 
 /// Whether a model's tensor stays exact under a lossy `method` because it has NaN or infinity, as
 /// masks and packed weights do. A method with the parameter `nan` decides that itself.

@@ -6,7 +6,11 @@
 #include <numeric>
 #include <utility>
 
+#include <nanobind/stl/map.h>
+
 #include "bindings.h"
+#include "gradwire/safetensors.h"
+#include "gradwire/sparing.h"
 #include "torch_tensors.h"
 
 namespace gradwire::python {
@@ -173,6 +177,16 @@ class ArrayBatch {
   std::uint64_t total_bytes_ = 0;
 };
 
+void set_metadata(ArchiveWriter& writer, const std::vector<TensorOutline>& tensors,
+                  const safetensors::Metadata& metadata) {
+  std::vector<safetensors::Entry> entries;
+  entries.reserve(tensors.size());
+  for (const TensorOutline& tensor : tensors)
+    entries.push_back(safetensors::entry_for(tensor.name, tensor.dtype, tensor.shape));
+  writer.set_source(SourceKind::safetensors,
+                    safetensors::make_header(std::move(entries), metadata).bytes);
+}
+
 /// Reads an archive in memory that Python owns; the array is held as long as the reader lives.
 class HeldArchive {
  public:
@@ -189,6 +203,16 @@ class HeldArchive {
   std::size_t find(std::string_view name) const { return reader_.find(name); }
 
   std::size_t attachments() const { return reader_.attachments(); }
+
+  /// An entry of the `__metadata__` of a safetensors source, or "".
+  std::string metadata(const std::string& key) const {
+    const std::vector<std::uint8_t>& header = reader_.source_header();
+    const std::string_view text(reinterpret_cast<const char*>(header.data()), header.size());
+    if (reader_.source_kind() != SourceKind::safetensors ||
+        text.find(key, safetensors::kLengthBytes) == std::string_view::npos)
+      return "";
+    return safetensors::parse_header(text.substr(safetensors::kLengthBytes), true).metadata[key];
+  }
 
   std::size_t original(std::size_t index) const { return reader_.original(index); }
 
@@ -379,6 +403,7 @@ void bind_archives(nb::module_& module) {
       .def(nb::init<const CompressOptions&>(), "options"_a)
       .def("add", &add_tensor, "name"_a, "data"_a.noconvert(), "dtype"_a, "shape"_a)
       .def("add_arrays", &add_arrays, "tensors"_a, "as_array"_a, "name_dtype"_a, "add_other"_a)
+      .def("set_metadata", &set_metadata, "tensors"_a, "metadata"_a)
       .def("add_alias", &ArchiveWriter::add_alias, "name"_a, "index"_a)
       .def("add_lossy", &add_lossy_tensor, "name"_a, "data"_a.noconvert(), "dtype"_a, "shape"_a,
            "method"_a)
@@ -393,6 +418,7 @@ void bind_archives(nb::module_& module) {
       .def("find", &HeldArchive::find, "name"_a)
       .def("info", &HeldArchive::info, "index"_a)
       .def("tensor", &HeldArchive::tensor, "index"_a)
+      .def("metadata", &HeldArchive::metadata, "key"_a)
       .def("attachments", &HeldArchive::attachments)
       .def("original", &HeldArchive::original, "index"_a)
       .def("body", &HeldArchive::body, "index"_a)

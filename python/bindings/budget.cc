@@ -26,8 +26,17 @@ void bind_budget(nb::module_& module) {
       .value("small", Spared::small)
       .value("yes", Spared::yes);
   using Outlines = std::vector<TensorOutline>;
-  module.def("spared_tensors",
-             [](const Outlines& all, bool by_size) { return spared_tensors(all, by_size); });
+  using Values = nb::typed<nb::callable, nb::any(std::size_t)>;
+  module.def("spared_tensors", [](const Outlines& all, bool by_size, const Values& values) {
+    InputBytes held;
+    return spared_tensors(all, by_size, [&](std::size_t index) {
+      held = nb::cast<InputBytes>(values(index));
+      return span_of(held);
+    });
+  });
+  module.def("has_values_of_scale", [](const InputBytes& data, std::string_view dtype) {
+    return has_values_of_scale(parse_dtype(dtype), span_of(data));
+  });
   module.def("is_spared_by_values",
              [](const InputBytes& data, std::string_view dtype, std::string_view method) {
                return is_spared_by_values(parse_dtype(dtype), span_of(data), method);

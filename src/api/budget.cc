@@ -45,6 +45,13 @@ std::vector<std::string> budget_candidates() {
   return specs;
 }
 
+std::vector<lossy::MethodPtr> parsed_candidates() {
+  std::vector<lossy::MethodPtr> methods;
+  for (const std::string& spec : BudgetPlanner::candidates())
+    methods.push_back(lossy::parse_method(spec, lossy::Use::files).method);
+  return methods;
+}
+
 double squared_distance(std::span<const float> a, std::span<const float> b) {
   std::array<double, 8> sums{};  // independent, so that the loop vectorises
   const auto add = [&](std::size_t first, std::size_t count) {
@@ -92,13 +99,6 @@ std::span<const std::string> BudgetPlanner::candidates() {
   return *specs;
 }
 
-void BudgetPlanner::add(std::string_view name, const TensorView& tensor) {
-  const bool is_spared = is_short_vector(tensor.shape) || is_scale_or_optimizer_state(name);
-  add(tensor, is_spared ? Spared::yes : Spared::no);
-  tensors_.back().is_small.reset();
-  small_.count(tensors_.back().elements);
-}
-
 void BudgetPlanner::add(const TensorView& tensor, Spared spared) {
   api::check_options(options_);
   api::check_tensor(tensor);
@@ -117,16 +117,17 @@ void BudgetPlanner::add(const TensorView& tensor, Spared spared) {
   const double squares = squared_norm_of(values);
   // All tensors have equally many trials, so that the solver compares with each uniform choice.
   Measured measured{
-      .elements = n,
       .is_small = spared == Spared::small,
       .squared_norm = std::isfinite(squares) ? squares : 0,
       .trials =
           std::vector(1 + candidates().size(), Trial{.bytes = static_cast<double>(exact_bytes)}),
   };
   if (measured.squared_norm > 0) {
+    static const NeverDestroyed parsed(parsed_candidates());
+    const std::vector<lossy::MethodPtr>& methods = *parsed;
     std::vector<lossy::CoderMemory> memories(static_cast<std::size_t>(options_.threads));
     parallel_for(candidates().size(), options_.threads, [&](std::size_t k, std::size_t worker) {
-      const auto method = lossy::parse_method(candidates()[k], lossy::Use::files).method;
+      const lossy::MethodPtr& method = methods[k];
       if (method->pipeline().select && n > INT32_MAX) return;  // the format's limit on indices
       lossy::CoderMemory& memory = memories[worker];
       lossy::TensorCoder coder = method->make_coder(
@@ -155,8 +156,7 @@ std::optional<BudgetPlanner::Choice> BudgetPlanner::choose(double Trial::* limit
   const auto minimised = limited == &Trial::bytes ? &Trial::squared_error : &Trial::bytes;
   const auto allowed = [&](std::size_t t, std::size_t k) {  // else lossless stands in for it
     const Measured& tensor = tensors_[t];
-    if (std::isfinite(tensor_error) && tensor.is_small.value_or(small_.contains(tensor.elements)))
-      return std::size_t{0};
+    if (std::isfinite(tensor_error) && tensor.is_small) return std::size_t{0};
     const double error = tensor.trials[k].squared_error;
     return error > 0 && std::sqrt(error / tensor.squared_norm) > tensor_error ? 0 : k;
   };

@@ -4,13 +4,16 @@ import copy
 import math
 from collections import Counter
 from collections.abc import Mapping
+from types import MappingProxyType
 
 import accelerator
 import gradwire
 import numpy as np
 import pytest
 import torch
+from cli_testing import entry, run, safetensors
 from gradwire import WeightPublisher, WeightSubscriber, compress_batch
+from safetensors.torch import load_file
 from weight_versions import CountingStore
 
 
@@ -262,8 +265,9 @@ def test_bad_nested_state_is_named():
     with pytest.raises(gradwire.ArgumentError, match=r"'a\.1\.b': cannot compress object"):
         compress_batch({"a": [0, {"b": object()}]})
     for text in (b"{", b"3", b'["eval",1]', b'["tensor","x"]', b'["dtype","load"]', b"[" * 5000):
+        source = safetensors({"gradwire:structure": entry("U8", [len(text)], 0, len(text))}, text)
         with pytest.raises(gradwire.CorruptError, match="gradwire:structure"):
-            gradwire.decompress_batch(compress_batch({"gradwire:structure": text}))
+            gradwire.decompress_batch(run("compress", "-", stdin=source).stdout)
 
 
 @pytest.mark.parametrize("name", ["module.a.w", "_orig_mod.module.a.w", "a._orig_mod.w"])
@@ -311,6 +315,38 @@ def test_module_versions_are_kept_in_nested_state():
     state = torch.nn.Sequential(torch.nn.BatchNorm1d(2)).state_dict()
     loaded = gradwire.decompress_batch(gradwire.compress_batch({"model": state}))["model"]
     assert (list(loaded), loaded._metadata) == (list(state), state._metadata)
+
+
+@pytest.mark.parametrize("options", [{}, {"method": "qsgd"}, {"max_error": 0.1}, {"budget": 10**6}])
+def test_module_versions_of_a_flat_state_are_kept_without_an_extra_tensor(options, tmp_path):
+    module = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
+    state, path = module.state_dict(), tmp_path / "m.gw"
+    for given in (module, state):
+        gradwire.save(given, path, **options)
+        assert gradwire.load(path, framework="torch")._metadata == state._metadata
+    with gradwire.open(path) as archive:
+        assert list(archive) == list(state)
+    run("decompress", "--rm", path)
+    module.load_state_dict(load_file(tmp_path / "m.safetensors"))
+    run("compress", tmp_path / "m.safetensors", "-o", path)
+    assert gradwire.load(path)._metadata == state._metadata
+
+
+@pytest.mark.parametrize("value", [{"version": 2}, {"version": {"a": 1}}, {"dtype": torch.int8}])
+@pytest.mark.parametrize("name", ["w", "__metadata__"])
+def test_any_metadata_comes_back_also_from_a_delta(value, name):
+    state = torch.nn.Identity().state_dict()
+    state[name], state._metadata[""] = torch.ones(3), value
+    for reference in (None, state):
+        frame = compress_batch(state, reference=reference)
+        loaded = gradwire.decompress_batch(frame, reference=reference)
+        assert (list(loaded), loaded._metadata) == ([name], state._metadata)
+
+
+@pytest.mark.parametrize("kind", [dict, MappingProxyType])
+def test_a_tensor_may_have_the_name_of_the_structure(kind):
+    state = {"gradwire:structure": np.arange(3), "w": np.ones(2)}
+    assert repr(gradwire.decompress_batch(compress_batch(kind(state)))) == repr(state)
 
 
 def test_an_object_gets_its_numbers_back_as_numbers():

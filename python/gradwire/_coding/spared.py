@@ -8,8 +8,11 @@ from typing import Any, TypeAlias
 
 from gradwire import _core
 from gradwire._core import Spared, TensorOutline
-from gradwire._tensors.arrays import location, raw_tensor, supported_dtype
+from gradwire._storage.places import errors_name
+from gradwire._tensors.arrays import Bytes, location, raw_tensor, supported_dtype
 from gradwire.errors import ArgumentError
+
+SINGLE_NAME = "data"  # the command line tool calls the tensor of a .npy file so, too
 
 #: A function of the name that replaces the rule, or exceptions to the rule by glob pattern.
 Exact: TypeAlias = Callable[[str], bool] | Mapping[str, bool] | None
@@ -33,7 +36,15 @@ class Sparing:
     def verdicts(self, tensors: Mapping[str, Any]) -> dict[str, Spared]:
         """By name. A value that is no tensor is left out, for its writer to report."""
         found = self._with_choices(outlines(tensors))
-        verdicts = _core.spared_tensors(found, self._by_size)
+        # A limit that is given for a single array is meant for it, whatever its values.
+        is_alone = [x.name for x in found] == [SINGLE_NAME]
+
+        def values(index: int) -> Bytes:
+            with errors_name(None, name := found[index].name):
+                data = raw_tensor(tensors[name]).data
+            return data[:0] if is_alone else data
+
+        verdicts = _core.spared_tensors(found, self._by_size, values)
         return {x.name: verdict for x, verdict in zip(found, verdicts, strict=True)}
 
     def exact_names(self, tensors: Mapping[str, Any]) -> set[str]:

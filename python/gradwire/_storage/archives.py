@@ -18,10 +18,11 @@ from gradwire._coding.options import (
     thread_count,
     warn_if_over_limit,
 )
-from gradwire._coding.spared import Exact
+from gradwire._coding.spared import SINGLE_NAME, Exact, outlines
 from gradwire._storage.io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._storage.lazy import Archive
 from gradwire._storage.places import errors_name
+from gradwire._tensors import module_versions
 from gradwire._tensors.arrays import (
     Bytes,
     BytesLike,
@@ -52,9 +53,7 @@ from gradwire._tensors.nested import (
 from gradwire._tensors.targets import Target, not_covered
 from gradwire._weights.statistics import stale_statistics
 from gradwire.dtypes import numpy_dtype
-from gradwire.errors import ArgumentError, LimitError
-
-_SINGLE_NAME = "data"  # the command line tool calls the tensor of a .npy file so, too
+from gradwire.errors import ArgumentError, LimitError, UnsupportedError
 
 
 def compress_batch(
@@ -272,7 +271,7 @@ def open(
 def _named(state: Any) -> Any:
     """Give a single tensor its name."""
     is_single = state is not None and not isinstance(state, Mapping) and not has_state_dict(state)
-    return {_SINGLE_NAME: state} if is_single else state
+    return {SINGLE_NAME: state} if is_single else state
 
 
 def _none_is_exact(name: str) -> bool:
@@ -288,23 +287,36 @@ def _archive(state: Any, coding: Coding, reference: Any, limit: Limit) -> Bytes:
     former = None if reference is None else state_of(reference)
     if limit != (None, None):
         limit.check(coding, reference)
-        flat = flatten(tensors) if is_nested(tensors) else tensors
-        write = partial(write_archive, flat, coding, None)
-        frame, original_bytes = write_within(limit, flat, coding, write)
-        warn_if_over_limit(original_bytes, frame.size, stacklevel=4)
-        return frame
+
+    def write(flat: Mapping[str, Any], before: Mapping[str, Any] | None) -> tuple[Bytes, int]:
+        if limit == (None, None):
+            return write_archive(flat, coding, before)
+        return write_within(limit, flat, coding, partial(write_archive, flat, coding, None))
+
     try:
-        # Other mappings may load each value on access, so only a lossy method scans them first.
-        is_scanned = isinstance(tensors, dict) or coding.lossy or coding.error
-        if is_scanned and is_nested(tensors):
+        # Other mappings may load each value on access, so only lossy coding scans them first.
+        is_lossy = coding.lossy or coding.error or limit != (None, None)
+        is_scanned = is_lossy or isinstance(tensors, dict)
+        if is_nested(tensors) if is_scanned else STRUCTURE in iter(tensors):
             raise _NestedError
         if tensors is not state and has_numbers(tensors):
             raise _NestedError
-        frame, original_bytes = write_archive(tensors, coding, former)
+        frame, original_bytes = write(tensors, former)
     except _NestedError:
-        frame, original_bytes = write_archive(flatten(tensors), coding, former and flatten(former))
+        frame, original_bytes = write(flatten(tensors), former and flatten(former))
     warn_if_over_limit(original_bytes, frame.size, stacklevel=4)
     return frame
+
+
+def _keep_metadata(writer: _core.ArchiveWriter, tensors: Mapping[str, Any], metadata: Any) -> None:
+    """What a safetensors header cannot hold is left to the description of nested state."""
+    if (text := module_versions.encode(metadata)) is None:
+        raise _NestedError
+    try:
+        # Transformers refuses metadata without a format.
+        writer.set_metadata(outlines(tensors), {"format": "pt", module_versions.KEY: text})
+    except (LimitError, UnsupportedError):
+        raise _NestedError from None
 
 
 def write_archive(
@@ -314,6 +326,7 @@ def write_archive(
     lossy_methods: Mapping[str, str] | None = None,
 ) -> tuple[Bytes, int]:
     """Compress flat tensors. Returns the frame and the size of the tensors that are not deltas."""
+    metadata = getattr(tensors, "_metadata", None) if isinstance(tensors, dict) else None
     if isinstance(tensors, dict) and type(tensors) is not dict:
         tensors = dict(tensors.items())
     writer = _core.ArchiveWriter(coding.options)
@@ -361,6 +374,8 @@ def write_archive(
             add(index, name, tensor)
     else:
         sizes.append(writer.add_arrays(tensors, torch_bits, supported_dtype, add))
+    if metadata:
+        _keep_metadata(writer, tensors, metadata)
     return writer.finish(), sum(sizes)
 
 
@@ -411,10 +426,11 @@ def read_archive(
             f"the tensors take {total} bytes, more than the limit of {budget}; "
             f"pass max_output={sum(sizes)}"
         )
+    versions = reader.metadata(module_versions.KEY)
     if not has_deltas:
         bulk = reader.arrays(numpy_dtype) if framework == "numpy" else _torch_tensors(reader)
         if bulk is not None:
-            return dict(zip(names, bulk, strict=True))
+            return module_versions.attach(versions, dict(zip(names, bulk, strict=True)))
     former = {} if reference is None else state_of(reference)
     if STRUCTURE in names:
         former = flatten(former)
@@ -428,7 +444,7 @@ def read_archive(
                 tensors[name] = to_framework(raw, framework)
             else:
                 tensors[name] = to_framework(reader.tensor(i), framework)
-    return tensors
+    return module_versions.attach(versions, tensors)
 
 
 def _torch_tensors(reader: _core.ArchiveReader) -> list[Any] | None:

@@ -40,7 +40,9 @@ def state_of(state: Any) -> Mapping[Any, Any]:
 
 
 def is_nested(state: Mapping[Any, Any]) -> bool:
-    return any(issubclass(kind, NESTING) for kind in set(map(type, state.values())))
+    """A key named like STRUCTURE counts too, because only ``flatten`` can keep it."""
+    kinds = set(map(type, state.values()))
+    return STRUCTURE in iter(state) or any(issubclass(kind, NESTING) for kind in kinds)
 
 
 def has_numbers(state: Mapping[Any, Any]) -> bool:

@@ -6,6 +6,8 @@ import re
 
 import numpy as np
 
+from gradwire import _core
+from gradwire._tensors.arrays import raw_tensor
 from gradwire.integrations.flower._records import Record, Values, pairs_of
 
 _SMALL = 256  # elements; the lossless frame of a smaller float32 tensor takes about a kilobyte
@@ -35,7 +37,7 @@ def is_intact(new: Values, decoded: Values) -> bool:
     """
     if (np.isfinite(new) & ~np.isfinite(decoded)).any():
         return False
-    is_scale = new.size > 0 and 0 <= new.min() < new.max() / 2
+    is_scale = _core.has_values_of_scale(*raw_tensor(new)[:2])
     return not (is_scale and (abs(decoded - new) > new / 2).any())
 
 
