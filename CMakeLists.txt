@@ -160,7 +160,8 @@ if(GRADWIRE_CLI)
   # gets one unit, and little optimization.
   set_target_properties(gradwire_cli_parts PROPERTIES UNITY_BUILD_BATCH_SIZE 0)
   target_compile_options(gradwire_cli_parts PRIVATE $<$<CONFIG:Release>:-Og>)
-  target_compile_options(gradwire_cli PRIVATE -O0)
+  # Not -O0: the linker keeps this unit's copies of std::string's members for the library too.
+  target_compile_options(gradwire_cli PRIVATE $<$<CONFIG:Release>:-Og>)
   add_dependencies(gradwire_product gradwire_cli)
 endif()
 

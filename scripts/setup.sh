@@ -62,7 +62,7 @@ for group in "$@"; do
   fi
   case $group in
     demo) optional+=(iproute2) ;;
-    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf valgrind zstd) ;;
+    test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf strace valgrind zstd) ;;
     lint) extras+=(test lint) optional+=(libbenchmark-dev) ;;
     papers)
       optional+=(dataset-fashion-mnist)

@@ -1,5 +1,7 @@
 #include "io/output_names.h"
 
+#include <map>
+
 #include "files/io/text.h"
 #include "io/input_bytes.h"
 
@@ -33,12 +35,18 @@ Destination destination_of(const InputFile& input, const std::string& name,
 }
 
 std::string canonical_entry(const fs::path& path, bool follows_link) {
+  // Resolving a path takes a system call for each component, and most files share their folder.
+  static std::map<std::string, fs::path> folders;
   std::error_code error;
-  const fs::path full = fs::absolute(path, error);
-  const fs::path entry = follows_link
-                             ? fs::weakly_canonical(full, error)
-                             : fs::weakly_canonical(full.parent_path(), error) / full.filename();
-  return error ? path : entry;
+  const fs::path name = path.filename();
+  if (follows_link &&
+      (name.empty() || name == "." || name == ".." || fs::is_symlink(path, error))) {
+    const fs::path entry = fs::weakly_canonical(fs::absolute(path, error), error);
+    return error ? path : entry;
+  }
+  const auto [folder, is_new] = folders.try_emplace(folder_of(path));
+  if (is_new) folder->second = fs::weakly_canonical(fs::absolute(folder->first, error), error);
+  return folder->second.empty() ? path : folder->second / name;
 }
 
 }  // namespace gradwire::cli

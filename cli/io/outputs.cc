@@ -21,6 +21,9 @@ namespace {
 
 namespace fs = std::filesystem;
 
+/// From so many on, flushing files together saves time that a user notices.
+constexpr std::size_t kManyFiles = 16;
+
 void check_no_writer(const InputFile& input) {
   if (!input.stamp || !has_writer(input.path)) return;
   fail(ErrorKind::io, "another program has it open for writing, so --rm could lose data");
@@ -169,6 +172,9 @@ Destination Outputs::next(const InputFile& input, const InputBytes& content,
   destination.access = access_for(input, input, content);
   destination.check_inputs = [&content] { content.check_unchanged(); };
   destination.batch = batch_for(destination.path);
+  // With --rm, an output has to be on disk before the next one needs the space of its input.
+  if (batches_.empty() && !flags_.remove && inputs_->files.size() >= kManyFiles)
+    destination.queue = &queue_;
   if (flags_.remove && (is_stream(destination) || !content.attributes())) {
     fail(ErrorKind::invalid_argument, "--rm needs regular files as input and output");
   }
@@ -249,8 +255,14 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
   InputSet written;  // and not removed yet
   bool has_changed = false;
   std::size_t done = 0;
+  int flush_code = kExitOk;
+  const auto flush = [&] {
+    while (!queue_.is_empty())
+      flush_code = std::max(flush_code, guarded("", [&] { queue_.flush(); }));
+  };
   int code = for_each_file(*inputs_, [&](const InputFile& file) {
     if (left_out_.contains(&file)) return;
+    if (queue_.is_full()) flush();
     try {
       check_.check_removal(file);
       check_again(file);
@@ -267,8 +279,9 @@ int Outputs::for_each(const std::function<void(const InputFile&)>& write) {
       throw;
     }
   });
+  flush();
   // Shards that were each read whole may still be from two different saves.
-  int late_code = for_each_file(written, check_again);
+  int late_code = std::max(flush_code, for_each_file(written, check_again));
   if (late_code == kExitOk && !has_changed)
     late_code = guarded("", [&] { check_listings(*inputs_, flags_.output); });
   if (code == kExitOk) code = late_code;

@@ -68,6 +68,7 @@ class Outputs {
   std::optional<OutputFolder> folder_;
   /// The key is the folder whose files are replaced together, or empty for any other files.
   std::map<std::string, OutputBatch> batches_;
+  FlushQueue queue_;
   std::string file_list_;
   /// The key is an output folder, and the files that are restored into it are relative to that.
   std::map<std::filesystem::path, std::vector<std::filesystem::path>> restored_;

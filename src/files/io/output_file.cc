@@ -36,6 +36,34 @@ bool has_time_of(const struct stat& status, const Attributes& attributes) {
   return std::abs(attributes_of(status).modified.tv_sec - attributes.modified.tv_sec) <= 2;
 }
 
+[[noreturn]] void fail_output(const std::string& path, int error, const std::string& advice) {
+  const std::string name = is_standard_stream(path) ? "stdout" : printable(path);
+  if (error == EEXIST) fail(ErrorKind::io, fmt::format("{} exists; {}", name, advice));
+  fail_errno(fmt::format("cannot write {}", name), error, path);
+}
+
+/// Gives a flushed temporary file, which is still open and so locked, its name.
+struct Renaming {
+  std::string temporary, path, advice;
+  bool overwrite, is_atomic;
+
+  void operator()() const try {
+    const SignalPause pause;
+    // Unlike rename(), link() spares a file that appeared since the first look. Not every file
+    // system has hard links.
+    if (!overwrite && ::link(temporary.c_str(), path.c_str()) == 0) {
+      if (::unlink(temporary.c_str()) != 0) fail_output(path, errno, advice);
+    } else if (!overwrite && (errno == EEXIST || ::access(path.c_str(), F_OK) == 0)) {
+      fail_output(path, EEXIST, advice);
+    } else {
+      staging::move_into_place(temporary, path, is_atomic);
+    }
+    forget_temporary_file(temporary);
+  } catch (const std::filesystem::filesystem_error& error) {
+    fail_output(path, error.code().value(), advice);
+  }
+};
+
 }  // namespace
 
 std::string folder_of(const std::string& path) {
@@ -57,7 +85,8 @@ OutputFile::OutputFile(const Destination& destination, const Listener& listener)
       is_atomic_(destination.is_atomic),
       attributes_(destination.attributes),
       check_inputs_(destination.check_inputs),
-      batch_(destination.batch) {
+      batch_(destination.batch),
+      queue_(destination.queue) {
   if (is_standard_stream(path_)) {
     if (::isatty(STDOUT_FILENO) != 0 && !overwrite_) {
       fail(ErrorKind::invalid_argument,
@@ -205,7 +234,8 @@ void OutputFile::commit_as(const std::string& path) {
 
 void OutputFile::commit() try {
   if (matching_ && matching_->bytes().size() != size_) stop_matching();
-  if (!temporary_.empty() && ::fsync(descriptor_) != 0) fail_write(errno);
+  const bool is_queued = queue_ != nullptr && size_ <= FlushQueue::kMostBytes;
+  if (!temporary_.empty() && !is_queued && ::fsync(descriptor_) != 0) fail_write(errno);
   check_inputs_();
   if (matching_) {
     if (attributes_ && overwrite_ && !is_shared_)
@@ -232,10 +262,21 @@ void OutputFile::commit() try {
     if (reports_narrowing_)
       listener_->warn(path_, "fewer users may read it now, because its source is closed to them");
     if (attributes_) ::futimens(descriptor_, times_of(*attributes_).data());
+    const Renaming give_name{.temporary = temporary_,
+                             .path = path_,
+                             .advice = advice_,
+                             .overwrite = overwrite_,
+                             .is_atomic = is_atomic_};
+    if (is_queued) {
+      queue_->add(OpenFile(std::exchange(descriptor_, -1)), std::exchange(temporary_, {}), path_,
+                  give_name);
+      return;
+    }
     if (batch_ != nullptr) {
       batch_->add(std::exchange(temporary_, {}), path_, descriptor_);
     } else {
-      rename_temporary();  // still open, and so locked
+      give_name();
+      temporary_.clear();
       staging::flush_folder(folder_of(path_));
     }
   }
@@ -244,26 +285,6 @@ void OutputFile::commit() try {
   fail_write(error.code().value());
 }
 
-void OutputFile::rename_temporary() {
-  const SignalPause pause;
-  // Unlike rename(), link() spares a file that appeared since the first look. Not every file
-  // system has hard links.
-  if (!overwrite_ && ::link(temporary_.c_str(), path_.c_str()) == 0) {
-    if (::unlink(temporary_.c_str()) != 0) fail_write(errno);
-  } else if (!overwrite_ && (errno == EEXIST || ::access(path_.c_str(), F_OK) == 0)) {
-    fail_write(EEXIST);
-  } else {
-    staging::move_into_place(temporary_, path_, is_atomic_);
-  }
-  forget_temporary_file(std::exchange(temporary_, {}));
-}
-
-void OutputFile::fail_write(int error) const {
-  const std::string name = is_standard_stream(path_) ? "stdout" : printable(path_);
-  if (error == EEXIST) {
-    fail(ErrorKind::io, fmt::format("{} exists; {}", name, advice_));
-  }
-  fail_errno(fmt::format("cannot write {}", name), error, path_);
-}
+void OutputFile::fail_write(int error) const { fail_output(path_, error, advice_); }
 
 }  // namespace gradwire::files

@@ -9,6 +9,7 @@
 
 #include "files/io/access.h"
 #include "files/io/attributes.h"
+#include "files/io/flush_queue.h"
 #include "files/io/listener.h"
 #include "files/io/output_batch.h"
 #include "files/io/spool.h"
@@ -39,6 +40,8 @@ struct Destination {
   std::function<void()> check_inputs = [] {};
   /// If set, this gives the file its name.
   OutputBatch* batch = nullptr;
+  /// If set instead, this flushes a small file and gives it its name.
+  FlushQueue* queue = nullptr;
   /// If set, a replaced file keeps its mode whatever `attributes` says, and a new one gets the
   /// access rights of the file named here, if any.
   std::optional<std::string> access_like = std::nullopt;
@@ -86,7 +89,6 @@ class OutputFile {
   bool equals_existing();
   void open_temporary();
   void discard() noexcept;
-  void rename_temporary();
   [[noreturn]] void fail_write(int error) const;
 
   const Listener* listener_;
@@ -108,6 +110,7 @@ class OutputFile {
   std::optional<Attributes> attributes_;
   std::function<void()> check_inputs_;
   OutputBatch* batch_;
+  FlushQueue* queue_;
   std::uint64_t size_ = 0;
   Bytes stream_front_;
   Spool stream_;
