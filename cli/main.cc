@@ -55,38 +55,15 @@ void add_threads(CLI::App& command, int& threads) {
       ->capture_default_str();
 }
 
-void add_codec_flags(CLI::App& command, CodecFlags& flags, bool with_tables = true) {
-  const auto note_given = [&flags](const std::string& name) {
-    return [&flags, name](const std::string& /*value*/) { flags.given_for_levels.insert(name); };
-  };
+void add_codec_flags(CLI::App& command, CodecFlags& flags) {
   command
       .add_option("--level", flags.level,
                   "Compression level: 0 (fastest) to 3 (smallest); also -0 to -3")
       ->check(CLI::Range(0, 3))
-      ->each(note_given("--level (or --fast, --best, -0 to -3)"))
+      ->each([&flags](const std::string& /*value*/) { flags.has_level = true; })
       ->capture_default_str();
   command.add_flag("--no-checksum", flags.no_checksum, "Omit checksums");
   add_threads(command, flags.threads);
-  const std::string study = "Advanced";
-  command.add_option("--coder", flags.coder, "Entropy coder: auto, huffman, ans or stored")
-      ->each(note_given("--coder"))
-      ->capture_default_str()
-      ->group(study);
-  if (with_tables) {
-    command.add_option("--tables", flags.tables, "Code tables: hybrid, dynamic, static or gennorm")
-        ->each(note_given("--tables"))
-        ->capture_default_str()
-        ->group(study);
-  }
-  command
-      .add_option("--zeros", flags.zeros,
-                  "Zero coding: auto, none, in-band, runs or bitmap; the last two differ only "
-                  "under dhuff and hhuff")
-      ->capture_default_str()
-      ->group(study);
-  command.add_flag("--no-pairs", flags.no_pairs, "Do not code neighbouring symbols jointly")
-      ->each(note_given("--no-pairs"))
-      ->group(study);
 }
 
 void add_lossless_method(CLI::App& command, std::string& method, const std::string& meaning) {
@@ -138,7 +115,8 @@ void add_compress(CLI::App& app, int& exit_code) {
   add_output_flags(*command, flags->output);
   command
       ->add_option("--method", flags->method,
-                   "lossless, hhuff, dhuff, none, or a lossy one such as \"topk(keep=0.01)\"; "
+                   "lossless, \"lossless(coder=ans)\", hhuff, dhuff, none, or a lossy one such as "
+                   "\"topk(keep=0.01)\"; "
                    "gradwire methods lists them")
       ->type_name("SPEC")
       ->capture_default_str();
@@ -253,8 +231,8 @@ void add_apply(CLI::App& app, int& exit_code) {
   add_write_flags(*command, flags->output);
   command
       ->add_flag("--in-place", flags->in_place,
-                 "Replace the file OLD atomically. A file that is no delta replaces OLD whole, and "
-                 "needs -f if it is lossy, unrelated or less than half of the model")
+                 "Replace the file OLD atomically. It needs -f if tensors of OLD would vanish. A "
+                 "file that is no delta replaces OLD whole, and needs -f if it is lossy")
       ->excludes("--output", "--stdout");
   add_decode_flags(*command, flags->decode);
   when_chosen(*command, exit_code, [flags] { return run_apply(*flags); });
@@ -344,7 +322,12 @@ void add_train_tables(CLI::App& app, int& exit_code) {
   add_path(*command, "-o,--output", flags->output.output, "Output file (default: stdout)");
   command->add_flag("-f,--force", flags->output.force, "Overwrite the file");
   command->add_flag("-q,--quiet", flags->output.quiet, "No progress bar");
-  add_codec_flags(*command, flags->codec, false);
+  add_codec_flags(*command, flags->codec);
+  command->add_option("--coder", flags->coder, "Entropy coder: auto, huffman, ans or stored")
+      ->capture_default_str();
+  command->add_option("--zeros", flags->zeros, "Zero coding: auto, none, in-band, runs or bitmap")
+      ->capture_default_str();
+  command->add_flag("--no-pairs", flags->no_pairs, "Do not code neighbouring symbols jointly");
   add_raw_flags(*command, flags->raw);
   when_chosen(*command, exit_code, [flags] { return run_train_tables(*flags); });
 }

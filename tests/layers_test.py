@@ -173,6 +173,8 @@ def client_breach(root: Path, path: Path, folder: str, quoted: bool, name: str) 
         return None
     if folder in ("cli", "python/bindings") and (name.startswith("files/") or name in FOR_TOOLS):
         return None
+    if folder == "cli" and name == "base/near_names.h":
+        return None
     if folder == "python/bindings" and name in FOR_BINDINGS:
         return None
     if quoted and ((path.parent / name).is_file() or (root / folder / name).is_file()):

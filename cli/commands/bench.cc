@@ -133,7 +133,7 @@ std::string json_text(const std::vector<FileSpeed>& files, double memcpy_bytes_p
                       {"files", OrderedJson::array()}};
   for (const FileSpeed& file : files) json["files"].push_back(json_of(file, memcpy_bytes_per_s));
   json["total"] = json_of(total_of(files), memcpy_bytes_per_s);
-  return json.dump(1, ' ', false, OrderedJson::error_handler_t::replace) + "\n";
+  return printable_json(json.dump(1, ' ', false, OrderedJson::error_handler_t::replace)) + "\n";
 }
 
 }  // namespace

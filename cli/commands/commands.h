@@ -22,21 +22,7 @@ struct CompressFlags {
   RawFlags raw;
   OutputFlags output;
 };
-inline constexpr const char* kNoLossyTensors =
-    "no tensors found for a lossy method; save the values as .npy or .safetensors, or with "
-    "numpy.savez instead of savez_compressed; only a raw array without a header takes --dtype";
-/// Adds a line, unless it is empty, to the summary. It goes to stderr if stdout carries the data.
-void print_note(const std::string& note, const OutputFlags& flags, bool is_stdout_taken);
-/// Throws Error if --rm would remove a file that seems to be incomplete.
-void check_removable(const Source& source, const OutputFlags& flags);
-/// Reads an input such that it decompresses under its own name, unless -o gives it another.
-Source read_input(const InputFile& file, ByteSpan bytes, const RawLayout& raw, Inflate inflate,
-                  const OutputFlags& flags);
-/// On stderr, if --rm has removed one of these inputs, whose values have changed.
-void warn_of_lost_originals(const std::vector<std::string>& paths, const OutputFlags& flags);
 int run_compress(const CompressFlags& flags);
-int compress_to_budget(const CompressFlags& flags, const CompressOptions& options,
-                       const InputSet& inputs);
 
 struct DecompressFlags {
   std::vector<std::string> files;
@@ -113,6 +99,9 @@ int run_bench(const BenchFlags& flags);
 struct TrainFlags {
   std::vector<std::string> files;
   unsigned tables = 8;
+  std::string coder = "auto";
+  std::string zeros = "auto";
+  bool no_pairs = false;
   CodecFlags codec;
   RawFlags raw;
   OutputFlags output;

@@ -1,11 +1,12 @@
-// gradwire compress --budget and --max-error: one plan for the tensors of all inputs.
+#include "commands/compress_budget.h"
+
 #include <algorithm>
 #include <map>
 #include <memory>
 
 #include <fmt/format.h>
 
-#include "commands/commands.h"
+#include "commands/compress_steps.h"
 #include "commands/exact_causes.h"
 #include "commands/lossy_raw.h"
 #include "commands/lossy_scope.h"

@@ -236,7 +236,8 @@ int run_info(const InfoFlags& flags) {
   if (flags.as_json) {
     OrderedJson json = {{"files", files}};
     if (!stores.empty()) json["stores"] = stores;
-    print(json.dump(kIndent, ' ', false, OrderedJson::error_handler_t::replace) + "\n");
+    print(printable_json(json.dump(kIndent, ' ', false, OrderedJson::error_handler_t::replace)) +
+          "\n");
   }
   return store_code != kExitOk ? store_code : code;
 }

@@ -47,17 +47,8 @@ bool applies_to(const RawLayout& layout, const InputFile& file) {
 }  // namespace
 
 CompressOptions compress_options(const CodecFlags& flags) {
-  if (flags.coder == "hhuff" || flags.coder == "dhuff") {
-    fail(ErrorKind::invalid_argument,
-         fmt::format("{0} is a method, not a coder; compress, delta and bench take --method {0}",
-                     flags.coder));
-  }
   CompressOptions options;
   options.level = flags.level;
-  options.coder = parse_coder(flags.coder);
-  options.tables = parse_tables(flags.tables);
-  options.zeros = parse_options("zeros=" + flags.zeros).zeros;
-  options.pairs = !flags.no_pairs;
   options.checksum = !flags.no_checksum;
   options.threads = thread_count(flags.threads);
   return options;
@@ -65,11 +56,10 @@ CompressOptions compress_options(const CodecFlags& flags) {
 
 CompressOptions lossless_options(const std::string& method, const CodecFlags& flags) {
   const CompressOptions options = parse_method(method, compress_options(flags));
-  if (options.coder == Coder::hhuff || options.coder == Coder::dhuff) {
-    for (const std::string& flag : flags.given_for_levels) {
-      report("", fmt::format("warning: {} has no effect with --method {}", flag,
-                             name_of(options.coder)));
-    }
+  if (flags.has_level && (options.coder == Coder::hhuff || options.coder == Coder::dhuff)) {
+    report("", fmt::format(
+                   "warning: --level (or --fast, --best, -0 to -3) has no effect with --method {}",
+                   name_of(options.coder)));
   }
   return options;
 }

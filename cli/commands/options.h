@@ -3,7 +3,6 @@
 
 #include <cstdint>
 #include <optional>
-#include <set>
 #include <string>
 #include <utility>
 #include <vector>
@@ -19,20 +18,16 @@ inline constexpr int kMostThreads = 1024;
 /// How to compress.
 struct CodecFlags {
   int level = 2;
-  std::string coder = "auto";
-  std::string tables = "hybrid";
-  std::string zeros = "auto";
+  bool has_level = false;  ///< It was given.
   int threads = 1;
   bool no_checksum = false;
-  bool no_pairs = false;
-  std::set<std::string> given_for_levels;  ///< These flags were given, and `hhuff` ignores them.
 };
 CompressOptions compress_options(const CodecFlags& flags);
 
-/// Applies a lossless spec to the flags, and warns of those that `hhuff` or `dhuff` ignores.
+/// Applies a lossless spec to the flags, and warns of a level, which `hhuff` or `dhuff` ignores.
 CompressOptions lossless_options(const std::string& method, const CodecFlags& flags);
 
-/// Returns the word for a coder or for tables in flags and specs.
+/// Returns the word for a coder or for tables in specs.
 const char* name_of(Coder coder);
 const char* name_of(Tables tables);
 

@@ -4,7 +4,6 @@
 #include <cstdlib>
 #include <filesystem>
 #include <map>
-#include <numeric>
 #include <set>
 #include <unistd.h>
 #include <utility>
@@ -12,23 +11,11 @@
 #include <fmt/format.h>
 #include <sys/stat.h>
 
+#include "base/near_names.h"
 #include "io/errors.h"
 
 namespace gradwire::cli {
 namespace {
-
-std::size_t edit_distance(std::string_view a, std::string_view b) {
-  std::vector<std::size_t> row(b.size() + 1);
-  std::iota(row.begin(), row.end(), 0);
-  for (const char letter : a) {
-    std::size_t diagonal = row[0]++;
-    for (std::size_t j = 1; j < row.size(); ++j) {
-      const std::size_t replaced = diagonal + (letter == b[j - 1] ? 0 : 1);
-      diagonal = std::exchange(row[j], std::min({replaced, row[j] + 1, row[j - 1] + 1}));
-    }
-  }
-  return row.back();
-}
 
 [[noreturn]] void refuse_command(const std::string& word, const Vocabulary& vocabulary) {
   if (word == "doctor") {

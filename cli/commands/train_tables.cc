@@ -56,10 +56,14 @@ int run_train_tables(const TrainFlags& flags) {
       fail(ErrorKind::invalid_argument, "-o names one of the inputs");
   }
   refuse_store_file({.path = target, .follows_link = true});
-  TableTrainer trainer(compress_options(flags.codec));
+  CompressOptions options = compress_options(flags.codec);
+  options.coder = parse_coder(flags.coder);
+  options.zeros = parse_options("zeros=" + flags.zeros).zeros;
+  options.pairs = !flags.no_pairs;
+  TableTrainer trainer(options);
   std::string provenance =
       fmt::format("gradwire {} train-tables --tables {} --level {} --coder {}\n", GRADWIRE_VERSION,
-                  flags.tables, flags.codec.level, flags.codec.coder);
+                  flags.tables, flags.codec.level, flags.coder);
   Destination destination{.path = target, .overwrite = flags.output.force, .follows_link = true};
   const int code = for_each_file(inputs, [&](const InputFile& file) {
     provenance += train_on(trainer, file, raw, destination.access);

@@ -11,8 +11,8 @@
 
 #include "files/io/weight_names.h"
 #include "formats/shards.h"
-#include "gradwire/budget.h"
 #include "gradwire/model_folder.h"
+#include "gradwire/sparing.h"
 #include "io/errors.h"
 #include "io/text.h"
 
@@ -36,6 +36,13 @@ bool holds_numbers(const TensorFile& file) {
 bool is_training_state(const TensorFile& file) {
   return kind_of(file.below()) == FileKind::random_state ||
          is_scale_or_optimizer_state(file.below());
+}
+
+/// Whether the text is what an interrupted write leaves of a JSON object.
+bool is_cut_short(std::string_view text) {
+  const std::size_t first = text.find_first_not_of(std::string_view(" \t\r\n\0", 5));
+  return first == std::string_view::npos ||
+         (text[first] == '{' && versioning::loaded_keys(text).is_damaged);
 }
 
 class ModelSearch {
@@ -137,10 +144,28 @@ class ModelSearch {
 
   FileSet model_in(const fs::path& folder) const {
     std::vector<std::string> names = names_of(FileKind::model);
-    if (const TensorFile* const config = at(folder / name_of(FileKind::model_config)))
-      names.insert(names.begin(),
-                   configured_weights(as_text(config->input().bytes()), config->path()));
-    return first_of(folder, names);
+    const TensorFile* const config = at(folder / name_of(FileKind::model_config));
+    if (config == nullptr) return first_of(folder, names);
+    names.insert(names.begin(),
+                 configured_weights(as_text(config->input().bytes()), config->path()));
+    FileSet found = first_of(folder, names);
+    if (!found.empty() && is_cut_short(as_text(config->input().bytes())))
+      refuse_rivals(*config, found);
+    return found;
+  }
+
+  /// The lost part of a configuration may have named any .safetensors file beside it.
+  void refuse_rivals(const TensorFile& config, const FileSet& model) const {
+    const fs::path folder = fs::path(config.below()).parent_path();
+    for (const auto& [path, file] : by_path_) {
+      if (path.parent_path() != folder || is_hidden(path) || model.contains(file) ||
+          file->source().kind != SourceKind::safetensors)
+        continue;
+      fail(ErrorKind::corrupt,
+           fmt::format("{} is incomplete, so it is unknown whether it names {} as the model; "
+                       "repair it, or name the files with --weights",
+                       printable(config.path()), printable(file->below())));
+    }
   }
 
   FileSet indexed_in(const fs::path& folder) const {

@@ -5,6 +5,7 @@
 
 #include <fmt/format.h>
 
+#include "files/io/errors.h"
 #include "io/progress.h"
 
 namespace gradwire::cli {
@@ -20,6 +21,18 @@ std::size_t width_of(const std::string& text) {
 }  // namespace
 
 void print(const std::string& text) { write_lines(stdout, text); }
+
+std::string printable_json(const std::string& json) {
+  std::string out;
+  for (std::size_t at = 0; at < json.size(); ++at) {
+    if (json[at] != '\xc2') {
+      out += json[at];
+    } else {
+      out += printable(json.substr(at++, 2));
+    }
+  }
+  return out;
+}
 
 std::string fraction_text(double part, double whole) {
   return whole > 0 ? fmt::format("{:.4f}", part / whole) : "-";

@@ -13,6 +13,9 @@ namespace gradwire::cli {
 /// Prints to stdout; main() looks for errors at the end.
 void print(const std::string& text);
 
+/// Escapes the control characters that JSON allows in strings, but terminals obey.
+std::string printable_json(const std::string& json);
+
 /// A share such as 0.6604; "-" when `whole` is 0.
 std::string fraction_text(double part, double whole);
 

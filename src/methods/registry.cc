@@ -169,6 +169,8 @@ ParsedMethod parse_spec(std::string_view text, Defaults defaults) {
   const std::string first = normalise_spec(text.substr(0, plus));
   std::optional<std::string> second;
   if (plus != std::string_view::npos) second = normalise_spec(text.substr(plus + 1));
+  if (second && find_outer_plus(*second) != std::string_view::npos)
+    fail(ErrorKind::invalid_argument, "method '{}': '+' combines only two stages", first);
   Spec spec(parse_stage(first), defaults, std::move(second));
   const Entry& entry = kEntries[find_name("method", spec.name(), kEntries)];
   MethodPtr method = make_checked(entry, spec);

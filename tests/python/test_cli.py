@@ -39,7 +39,7 @@ def test_a_safetensors_file_comes_back_byte_for_byte(
 def test_every_coder_and_kind_of_table_comes_back(tmp_path: Path, coder: str, tables: str) -> None:
     path = tmp_path / "x.npy"
     path.write_bytes(npy(np.random.default_rng(2).standard_normal((40, 50)).astype("<f4")))
-    check_round_trip(path, "--coder", coder, "--tables", tables)
+    check_round_trip(path, "--method", f"lossless(coder={coder},tables={tables})")
 
 
 def test_header_order_metadata_blanks_and_empty_tensors_are_kept(tmp_path: Path) -> None:

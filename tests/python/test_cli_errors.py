@@ -14,6 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from cli_testing import model, run
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOL = Path(os.environ.get("GRADWIRE_CLI", ROOT / "build" / "release" / "gradwire"))
@@ -63,8 +64,9 @@ def names_in(folder: Path) -> list[str]:
         (["squash"], "--help"),
         (["compress"], "FILES"),
         (["compress", "x", "--level", "4"], "--level"),
-        (["compress", "x", "--coder", "zip"], "zip"),
-        (["compress", "x", "--tables", "round"], "round"),
+        (["compress", "x", "--method", "lossless(coder=zip)"], "zip"),
+        (["compress", "x", "--method", "lossless(tables=round)"], "round"),
+        (["compress", "x", "--coder", "ans"], "--coder"),
         (["compress", "x", "--dtype", "f33"], "f33"),
         (["compress", "x", "--shape", "3"], "--dtype"),
         (["compress", "x", "--dtype", "f32", "--shape", "3,,4"], "--shape"),
@@ -358,3 +360,16 @@ def test_a_signal_ends_the_process_and_removes_the_temporary_file(
     process.send_signal(number)
     assert process.wait(timeout=60) == -number
     assert names_in(tmp_path) == ["big.bin"]
+
+
+def test_a_long_chain_of_stages_is_refused():
+    run("methods", "choco+" * 20_000, code=1, warns="only two stages")
+
+
+@pytest.mark.parametrize("flags", [[], ["--json"]])
+def test_no_control_character_of_a_name_reaches_the_terminal(tmp_path, flags):
+    path = tmp_path / "\x9b.safetensors"
+    path.write_bytes(model({"\x9b2J \u00db\u20ac": np.ones(2, "f4")}))
+    shown = run("info", path, *flags).stdout.decode()
+    assert "\x9b" not in shown
+    assert "\\u009b2J \u00db\u20ac" in shown

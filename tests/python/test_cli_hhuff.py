@@ -47,7 +47,10 @@ def test_a_delta_refuses_a_lossy_method_and_writes_nothing(target, files):
     ("flags", "used"),
     [
         ("", [2, "auto", "hybrid", True, 1]),
-        ("-1 --coder ans --tables static --no-checksum -T2", [1, "ans", "static", False, 2]),
+        (
+            "-1 --method lossless(coder=ans,tables=static) --no-checksum -T2",
+            [1, "ans", "static", False, 2],
+        ),
         (
             "--method lossless(level=3,coder=huffman,tables=gennorm,checksum=false,threads=2)",
             [3, "huffman", "gennorm", False, 2],
@@ -64,9 +67,7 @@ def test_bench_reports_the_options_that_it_has_used(flags, used):
 
 @pytest.mark.usefixtures("files")
 @each_spec
-@pytest.mark.parametrize(
-    "flag", ["--best", "--fast", "--level=2", "--coder=stored", "--tables=dynamic", "--no-pairs"]
-)
+@pytest.mark.parametrize("flag", ["--best", "--fast", "--level=2"])
 def test_an_ignored_flag_gets_one_warning_and_changes_no_byte(spec, flag):
     command = ("compress", "new.npy", "-c", "--method", spec)
     warned = run(*command, flag, warns=f"has no effect with --method {spec}")
@@ -86,17 +87,4 @@ def test_the_other_commands_warn_too(command):
 @pytest.mark.usefixtures("files")
 def test_flags_that_take_effect_get_no_warning():
     command = ("compress", "new.npy", "-c", "--method", "hhuff")
-    assert run(*command, "--zeros=runs", "--no-checksum", "-T2").stdout != run(*command).stdout
-
-
-@pytest.mark.usefixtures("files")
-@each_spec
-def test_as_a_coder_it_points_to_the_method(spec):
-    assert f"--method {spec}".encode() in run("compress", "new.npy", "--coder", spec, code=1).stderr
-
-
-@pytest.mark.parametrize("command", ["compress", "delta", "bench"])
-def test_the_help_shows_a_method_and_a_level_before_the_advanced_flags(command):
-    usual, advanced = run(command, "--help").stdout.decode().split("Advanced:")
-    assert all(flag in usual for flag in ("--method", "--level"))
-    assert all(flag in advanced and flag not in usual for flag in ("--coder", "--tables"))
+    assert run(*command, "--no-checksum", "-T2").stdout != run(*command).stdout

@@ -285,3 +285,13 @@ def test_bin_names_a_torch_file_plain_bytes_or_what_was_named_so_before():
     run("apply", "--in-place", odd, "d.gw")
     run("decompress", "odd_model.bin.gw", "--tensor", "w", "-o", "raw.bin")
     assert Path("raw.bin").read_bytes() == weight.numpy().tobytes()
+
+
+@pytest.mark.parametrize("config", ["", '{"model_type": "be', "\0\0"])
+def test_an_incomplete_configuration_does_not_choose_between_two_models(config):
+    save("m", weights(0), 1)
+    Path("m/config.json").write_text(config)
+    run("delta", "--chain", "store", "m")
+    Path("m/tuned.safetensors").write_bytes(model(weights(1)))
+    run("delta", "--chain", "store", "m", code=3, warns="config.json is incomplete")
+    run("delta", "--chain", "store", "m", "--weights", "tuned.safetensors")

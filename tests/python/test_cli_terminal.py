@@ -71,7 +71,7 @@ def test_the_options_of_zstd_decompress_test_and_list():
     assert sorted(os.listdir()) == ["-3", "-3.gw"]
 
 
-@pytest.mark.parametrize("options", ["", " -3 -T0", " --no-checksum --long=27 -v --coder ans"])
+@pytest.mark.parametrize("options", ["", " -3 -T0", " --no-checksum --long=27 -v --method hhuff"])
 def test_tar_uses_it_as_its_compressor(options):
     tar = ["tar", "-I", f"{TOOL}{options}", "-f", "all.tar.gw"]
     subprocess.run([*tar, "-c", "x.npy"], check=True)

@@ -16,7 +16,7 @@ X = np.random.default_rng(0).normal(size=(40, 50)).astype("f4")
         ("--dtype", "i64", ["torch.long", "numpy.int64"]),
         ("--dtype f32 --shape", "40,50", ["40x50", "40 X 50", "(40, 50)", "torch.Size([40, 50])"]),
         ("--dtype f32 --shape", "2000", ["(2000,)", "[2000]"]),
-        ("--dtype f32 --coder", "ans", ["ANS"]),
+        ("--dtype f32 --method", "lossless(coder=ans)", ["lossless(coder=ANS)"]),
         ("--dtype f32 --method", "lossless(checksum=false)", ["Lossless(Checksum=False)"]),
     ],
 )

@@ -14,13 +14,19 @@ void fail_errno(const std::string& what, int error, const std::string& path) {
 
 std::string printable(std::string_view text) {
   std::string out;
+  unsigned char before = 0;
   for (const char character : text) {
     const auto byte = static_cast<unsigned char>(character);
-    if (byte < 0x20 || byte == 0x7f) {
+    const bool is_c1 = byte >= 0x80 && byte < 0xa0;
+    if (is_c1 && before == 0xc2) {
+      out.pop_back();
+      out += fmt::format("\\u{:04x}", byte);
+    } else if (byte < 0x20 || byte == 0x7f || (is_c1 && before < 0x80)) {
       out += fmt::format("\\x{:02x}", byte);
     } else {
       out += character;
     }
+    before = static_cast<unsigned char>(out.back());
   }
   return out;
 }
