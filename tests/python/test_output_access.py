@@ -45,6 +45,9 @@ COMMANDS = {
         "delta/w.safetensors.gw",
     ],
     "apply old delta -o out/sub/": ["old", "delta", "delta/w.safetensors.gw"],
+    "delta --chain out/store new": ["new/w.safetensors", "new"],
+    "checkout store -o out/w.safetensors": ["store/00000000.anchor.gw", "store"],
+    "checkout store -o out/sub/": ["store/00000000.anchor.gw", "store"],
     "train-tables new -o out/tables": ["new/w.safetensors", "new"],
 }
 
@@ -102,6 +105,7 @@ def public_sources(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             Path(name, "w.safetensors").write_bytes(model({"w": values}))
         run("compress", "new", "-o", "packed")
         run("delta", "old", "new", "-o", "delta")
+        run("delta", "--chain", "store", "new")
         Path("out").mkdir()
         yield
     os.setgroups(groups)
@@ -113,6 +117,8 @@ def public_sources(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_an_output_has_no_more_readers_than_any_source(command: str, reader: str) -> None:
     for source in COMMANDS[command]:
         for place in ("plain", "setgid", "default ACL", "existing"):
+            if place == "existing" and "--chain" in command:
+                continue  # It replaces no version.
             shutil.rmtree("out")
             Path("out").mkdir()
             if place == "setgid":

@@ -96,6 +96,13 @@ std::optional<Rights> Access::for_new(std::optional<mode_t> mode) const {
   Rights rights = model == sources_.end() ? Rights() : model->rights;
   rights.owner.reset();
   rights.set_mode(mode.value_or(0644U));
+  // A folder that takes a file's ACL must let the readers enter. The mask limits that as before.
+  if (rights.has_acl() && (rights.mask() & kEnter) != 0 && model->needed == kRead) {
+    const auto admit = [](unsigned& bits) { bits |= (bits & kRead) != 0 ? kEnter : 0; };
+    admit(rights.group_bits);
+    for (auto& [user, bits] : rights.users) admit(bits);
+    for (auto& [group, bits] : rights.groups) admit(bits);
+  }
   // Where the group makes no difference, a setgid folder may choose it.
   if (is_public() && !rights.has_acl() && rights.group_bits == rights.other_bits())
     rights.group.reset();
