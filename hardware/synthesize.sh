@@ -44,7 +44,7 @@ map_to_cells() {
     opt_clean -purge
     select -assert-none t:\$*
     tee -q -o $out/area.txt stat -liberty $cells
-    write_verilog -noattr -noexpr $out/core.v"
+    write_verilog -noattr -noexpr -simple-lhs $out/core.v"
 }
 
 # With a period of 0, the worst slack is minus the shortest period. Ports get the whole cycle.
