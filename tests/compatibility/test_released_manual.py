@@ -231,17 +231,20 @@ def test_the_libtorch_example_learns_and_resumes(manual, prefix, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
-        (["python_round_trip"], "every bit came back"),
-        (["compress_files", ROOT / "tests/data/gpt-bf16-mid-r0.safetensors"], "gpt-bf16"),
-        (["weight_sync"], "bit-identical"),
-    ],
+    ("name", "words"),
+    [("python_round_trip", "every bit came back"), ("weight_sync", "bit-identical")],
 )
-def test_a_python_example_runs(manual, arguments, words):
-    script, *rest = arguments
-    command = [sys.executable, manual / f"examples/{script}.py", *rest]
+def test_a_python_example_runs(manual, name, words):
+    command = [sys.executable, manual / f"examples/{name}.py"]
     assert words in run(command, env=os.environ | {"PYTHONPATH": str(ROOT)})
+
+
+@pytest.mark.parametrize(("dtype", "upgrade"), [("fp32", ""), ("bf16", "import ml_dtypes\n")])
+def test_the_example_of_files_runs_with_the_changelogs_step_for_bf16(manual, dtype, upgrade):
+    sample = min(ROOT.glob(f"tests/data/*-{dtype}-*.safetensors"))
+    script = upgrade + (manual / "examples/compress_files.py").read_text()
+    sizes = run([sys.executable, "-c", script, sample]).split()[-4:]
+    assert all(0 < float(size) < 1 for size in sizes)
 
 
 TRAINING = {
