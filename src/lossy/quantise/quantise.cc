@@ -6,7 +6,6 @@
 #include <limits>
 
 #include "base/buckets.h"
-#include "base/fail.h"
 #include "base/numeric/magnitude.h"
 #include "base/threads/split.h"
 #include "lossy/quantise/levels.h"
@@ -49,11 +48,11 @@ std::vector<Symbol>& symbols_of(Quantised& out) {
   return std::get<std::vector<Symbol>>(out.symbols);
 }
 
-/// With `measure`, a bucket's scale is found just before its symbols, so that memory is read once.
+/// A bucket's scale is found just before its symbols, so that memory is read once.
 /// False if a scale is not finite.
 template <typename Symbol>
 bool quantise_levels(std::span<const float> values, const QuantiseOptions& options,
-                     const Draws& draws, bool measure, Quantised& out) {
+                     const Draws& draws, Quantised& out) {
   std::atomic<bool> is_finite = true;
   std::vector<Symbol>& symbols = symbols_of<Symbol>(out);
   symbols.resize(values.size());
@@ -61,8 +60,8 @@ bool quantise_levels(std::span<const float> values, const QuantiseOptions& optio
   const auto levels = is_uniform ? static_cast<std::int32_t>(options.levels) : 1;
   const bool random = !is_uniform || options.rounding == Rounding::random;
   const auto code_bucket = [&](std::size_t bucket, std::size_t at, std::size_t n) {
-    if (measure) out.scales[bucket] = measure_bucket(values.data() + at, n, options);
-    const float scale = out.scales[bucket];
+    const float scale = measure_bucket(values.data() + at, n, options);
+    out.scales[bucket] = scale;
     if (!std::isfinite(scale)) {
       is_finite = false;
       return;
@@ -86,10 +85,10 @@ bool quantise_levels(std::span<const float> values, const QuantiseOptions& optio
 }
 
 bool fill_levels(std::span<const float> values, const QuantiseOptions& options, const Draws& draws,
-                 bool measure, Quantised& out) {
-  if (traits_of(options).symbol_bytes == 2)
-    return quantise_levels<std::uint16_t>(values, options, draws, measure, out);
-  return quantise_levels<std::uint8_t>(values, options, draws, measure, out);
+                 Quantised& out) {
+  if (options.kind == uniform && options.levels > 127)
+    return quantise_levels<std::uint16_t>(values, options, draws, out);
+  return quantise_levels<std::uint8_t>(values, options, draws, out);
 }
 
 void quantise_octets(std::span<const float> values, const QuantiseOptions& options,
@@ -115,15 +114,10 @@ void quantise_words(std::span<const float> values, const QuantiseOptions& option
                });
 }
 
-/// Symbols of finite values, with the scales that `out` has.
+/// Symbols of finite values, with the scales that `out` has. Not for uniform and ternary.
 void fill_symbols(std::span<const float> values, const QuantiseOptions& options, const Draws& draws,
                   Quantised& out) {
-  out.terms = 1;
   switch (options.kind) {
-    case uniform:
-    case ternary:
-      fill_levels(values, options, draws, false, out);
-      return;
     case sign: {
       std::vector<std::uint8_t>& symbols = symbols_of<std::uint8_t>(out);
       symbols.resize(values.size());
@@ -137,10 +131,21 @@ void fill_symbols(std::span<const float> values, const QuantiseOptions& options,
   }
 }
 
+/// False if a value is NaN or infinite.
+bool measure_scales(std::span<const float> values, const QuantiseOptions& options,
+                    std::vector<float>& scales) {
+  scales.clear();
+  if (scale_count(options, values.size()) == 0) return all_finite(values);
+  for_each_bucket(values.size(), options.bucket_values,
+                  [&](std::size_t, std::size_t at, std::size_t n) {
+                    scales.push_back(measure_bucket(values.data() + at, n, options));
+                  });
+  return std::ranges::all_of(scales, [](float scale) { return std::isfinite(scale); });
+}
+
 bool refused(Quantised& out) {
   std::visit([](auto& symbols) { symbols.clear(); }, out.symbols);
   out.scales.clear();
-  out.terms = 1;
   return false;
 }
 
@@ -150,46 +155,14 @@ std::size_t Quantised::size() const noexcept {
   return std::visit([](const auto& vector) { return vector.size(); }, symbols);
 }
 
-bool measure_scales(std::span<const float> values, const QuantiseOptions& options,
-                    std::vector<float>& scales) {
-  check_options(options);
-  scales.clear();
-  if (scale_count(options, values.size()) == 0) return all_finite(values);
-  for_each_bucket(values.size(), options.bucket_values,
-                  [&](std::size_t, std::size_t at, std::size_t n) {
-                    scales.push_back(measure_bucket(values.data() + at, n, options));
-                  });
-  if (std::ranges::all_of(scales, [](float scale) { return std::isfinite(scale); })) return true;
-  scales.clear();
-  return false;
-}
-
 bool quantise(std::span<const float> values, const QuantiseOptions& options, const Draws& draws,
               Quantised& out) {
+  check_options(options);
   if (options.kind == uniform || options.kind == ternary) {
-    check_options(options);
-    out.terms = 1;
     out.scales.resize(scale_count(options, values.size()));
-    return fill_levels(values, options, draws, true, out) || refused(out);
+    return fill_levels(values, options, draws, out) || refused(out);
   }
   if (!measure_scales(values, options, out.scales)) return refused(out);
-  fill_symbols(values, options, draws, out);
-  return true;
-}
-
-bool quantise(std::span<const float> values, const QuantiseOptions& options, const Draws& draws,
-              std::span<const float> scales, Quantised& out) {
-  check_options(options);
-  const std::size_t expected = scale_count(options, values.size());
-  if (scales.size() != expected)
-    fail(ErrorKind::invalid_argument, "quantise: {} scales given for {} values, {} needed",
-         scales.size(), values.size(), expected);
-  for (std::size_t i = 0; i < expected; ++i)
-    if (!(scales[i] >= 0 && std::isfinite(scales[i])))
-      fail(ErrorKind::invalid_argument,
-           "quantise: scale {} is {}; it must be finite and not negative", i, scales[i]);
-  if (!all_finite(values)) return refused(out);
-  out.scales.assign(scales.begin(), scales.end());
   fill_symbols(values, options, draws, out);
   return true;
 }

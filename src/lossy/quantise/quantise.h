@@ -48,55 +48,12 @@ struct QuantiseOptions {
                               ///< bucket are clipped (2.5 in the paper), 1 or more; 0: none
 };
 
-/// What may be combined with a quantiser.
-struct QuantiserTraits {
-  bool additive;      ///< symbols of equal scales can be summed: `add`
-  bool needs_shared;  ///< they have equal scales only if ranks agree on them beforehand
-  bool random;        ///< uses the seed
-  bool unbiased;      ///< the mean over seeds is the input, to 2^-23 of the value and of a step
-  bool contractive;   ///< the (mean) squared error is at most (1 - d) |x|^2 for a d > 0, whatever
-                      ///< the finite input, values outside the type's normal range excepted
-  unsigned symbol_bytes;
-};
-
-constexpr QuantiserTraits traits_of(const QuantiseOptions& options) noexcept {
-  using enum QuantiserKind;
-  const bool random = options.rounding == Rounding::random;
-  const std::uint64_t s = options.levels;
-  // Random rounding errs by b / (4 s^2) at most in a bucket of b; a value at the maximum not at
-  // all. To the nearest no value errs by more than itself, and the maximum again not at all.
-  const bool fine = options.bucket_values != 0 && options.bucket_values < 4 * s * s;
-  switch (options.kind) {
-    case uniform:
-      return {true,
-              true,
-              random,
-              random,
-              random ? fine : options.norm == Norm::max,
-              s <= 127 ? 1u : 2u};
-    case ternary:
-      return {true, true, true, options.clip_deviations == 0, false, 1};
-    case sign:
-      return {true, true, false, false, options.norm == Norm::l1, 1};
-    case natural:
-      return {false, false, true, true, true, 2};
-    case bf16:
-    case f16:
-      return {false, false, false, false, true, 2};
-    case e4m3:
-    case e5m2:
-      return {false, false, false, false, true, 1};
-  }
-  return {};
-}
-
 using Symbols = std::variant<std::vector<std::uint8_t>, std::vector<std::uint16_t>>;
 
-/// What a rank sends, or the sum of what `terms` ranks send.
+/// What a rank sends.
 struct Quantised {
   Symbols symbols;            ///< one a value; bytes if they fit
   std::vector<float> scales;  ///< one a bucket, finite and not negative; may be empty
-  std::uint32_t terms = 1;    ///< ranks in the sum
   std::size_t size() const noexcept;
 };
 
@@ -106,27 +63,10 @@ void check_options(const QuantiseOptions& options);
 /// Scales that n values have; 0 for natural, bf16 and f16.
 std::size_t scale_count(const QuantiseOptions& options, std::size_t n) noexcept;
 
-/// Symbols are below this number. For `terms` ranks in a sum.
-std::uint32_t alphabet(const QuantiseOptions& options, std::uint32_t terms = 1) noexcept;
-
-/// An upper bound of E |Q(x) - x|^2 / |x|^2 for n values with scales of their own, in exact
-/// arithmetic and within the type's normal range; at most 1 where contractive.
-double error_bound(const QuantiseOptions& options, std::size_t n) noexcept;
-
-/// The scales of these values, to be agreed on: the maximum over ranks of each is right for all
-/// kinds. False if a value is NaN or infinite: then `scales` is empty.
-[[nodiscard]] bool measure_scales(std::span<const float> values, const QuantiseOptions& options,
-                                  std::vector<float>& scales);
-
 /// Quantises with scales of the values' own. Value i takes draw draws.first + i; a run that starts
 /// at value f of a longer array, f a multiple of the bucket, takes first + f. False if a value is
 /// NaN or infinite: then `out` is empty. `out` keeps its memory between calls.
 [[nodiscard]] bool quantise(std::span<const float> values, const QuantiseOptions& options,
                             const Draws& draws, Quantised& out);
-
-/// The same with scales that ranks agreed on. What is beyond a scale is clipped to it. Throws
-/// invalid_argument if the number of scales is not scale_count or one is negative or not finite.
-[[nodiscard]] bool quantise(std::span<const float> values, const QuantiseOptions& options,
-                            const Draws& draws, std::span<const float> scales, Quantised& out);
 
 }  // namespace gradwire::lossy

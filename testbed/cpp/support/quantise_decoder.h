@@ -4,7 +4,6 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
-#include <cstring>
 
 #include "base/buckets.h"
 #include "base/fail.h"
@@ -14,6 +13,69 @@
 #include "lossy/quantise/quantise.h"
 
 namespace gradwire::lossy {
+
+/// What may be combined with a quantiser.
+struct QuantiserTraits {
+  bool additive;      ///< symbols of equal scales can be summed
+  bool needs_shared;  ///< they have equal scales only if ranks agree on them beforehand
+  bool random;        ///< uses the seed
+  bool unbiased;      ///< the mean over seeds is the input, to 2^-23 of the value and of a step
+  bool contractive;   ///< the (mean) squared error is at most (1 - d) |x|^2 for a d > 0, whatever
+                      ///< the finite input, values outside the type's normal range excepted
+  unsigned symbol_bytes;
+};
+
+constexpr QuantiserTraits traits_of(const QuantiseOptions& options) noexcept {
+  using enum QuantiserKind;
+  const bool random = options.rounding == Rounding::random;
+  const std::uint64_t s = options.levels;
+  // Random rounding errs by b / (4 s^2) at most in a bucket of b; a value at the maximum not at
+  // all. To the nearest no value errs by more than itself, and the maximum again not at all.
+  const bool fine = options.bucket_values != 0 && options.bucket_values < 4 * s * s;
+  switch (options.kind) {
+    case uniform:
+      return {true,
+              true,
+              random,
+              random,
+              random ? fine : options.norm == Norm::max,
+              s <= 127 ? 1u : 2u};
+    case ternary:
+      return {true, true, true, options.clip_deviations == 0, false, 1};
+    case sign:
+      return {true, true, false, false, options.norm == Norm::l1, 1};
+    case natural:
+      return {false, false, true, true, true, 2};
+    case bf16:
+    case f16:
+      return {false, false, false, false, true, 2};
+    case e4m3:
+    case e5m2:
+      return {false, false, false, false, true, 1};
+  }
+  return {};
+}
+
+/// Symbols are below this number.
+constexpr std::uint32_t alphabet(const QuantiseOptions& options) noexcept {
+  using enum QuantiserKind;
+  switch (options.kind) {
+    case uniform:
+      return 2 * options.levels + 1;
+    case ternary:
+      return 3;
+    case sign:
+      return 2;
+    case natural:
+      return 512;
+    case bf16:
+    case f16:
+      return 65536;
+    default:
+      return 256;
+  }
+}
+
 namespace quantise_decoder {
 
 using enum QuantiserKind;
@@ -46,7 +108,7 @@ inline void check_scales(const Quantised& quantised, const QuantiseOptions& opti
 }
 
 inline void check_symbols(const Quantised& quantised, const QuantiseOptions& options) {
-  const std::uint32_t below = alphabet(options, quantised.terms);
+  const std::uint32_t below = alphabet(options);
   const std::uint32_t largest = std::visit(
       [](const auto& symbols) {
         return simd::dispatch([&] { return largest_symbol(symbols.data(), symbols.size()); });
@@ -68,23 +130,18 @@ inline void check_quantised(const Quantised& quantised, const QuantiseOptions& o
   if (!traits.additive && bytes != traits.symbol_bytes)
     fail(ErrorKind::corrupt, "dequantise: symbols of {} bytes, {} expected", bytes,
          traits.symbol_bytes);
-  const bool terms_fit = quantised.terms != 0 && alphabet(options, quantised.terms) <= 65536;
-  if (!terms_fit || (!traits.additive && quantised.terms != 1))
-    fail(ErrorKind::corrupt, "dequantise: {} terms are not a valid sum for this quantiser",
-         quantised.terms);
   check_scales(quantised, options);
   check_symbols(quantised, options);
 }
 
-inline LevelMap level_map(const QuantiseOptions& options, std::uint32_t terms) noexcept {
-  const auto count = static_cast<std::int32_t>(terms);
-  if (options.kind == sign) return {2, count, 1};
+inline LevelMap level_map(const QuantiseOptions& options) noexcept {
+  if (options.kind == sign) return {2, 1, 1};
   const auto levels = options.kind == uniform ? static_cast<std::int32_t>(options.levels) : 1;
-  return {1, count * levels, levels};
+  return {1, levels, levels};
 }
 
 inline void restore_levels(const Quantised& quantised, const QuantiseOptions& options, float* out) {
-  const LevelMap map = level_map(options, quantised.terms);
+  const LevelMap map = level_map(options);
   std::visit(
       [&](const auto& symbols) {
         for_each_bucket(symbols.size(), options.bucket_values,
@@ -113,21 +170,7 @@ inline void restore_words(const Quantised& quantised, QuantiserKind kind, float*
     *out++ = std::bit_cast<float>((symbol >> 8 & 1) << 31 | (symbol & 0xff) << 23);
 }
 
-inline void check_same_shape(const Quantised& sum, const Quantised& part) {
-  if (sum.size() != part.size())
-    fail(ErrorKind::transport, "add: {} symbols cannot be added to {}", part.size(), sum.size());
-  for (std::size_t i = 0; i < sum.scales.size(); ++i)
-    if (std::memcmp(&sum.scales[i], &part.scales[i], sizeof(float)) != 0)
-      fail(ErrorKind::transport, "add: scale {} is {} here and {} there; ranks must agree on it", i,
-           sum.scales[i], part.scales[i]);
-}
-
-template <typename Sum, typename Part>
-void add_symbols(Sum* sum, const Part* part, std::size_t n) noexcept {
-  for (std::size_t i = 0; i < n; ++i) sum[i] = static_cast<Sum>(sum[i] + part[i]);
-}
-
-/// The values, or their sum if there are several terms. `out` has one place a symbol. Throws
+/// The values. `out` has one place a symbol. Throws
 /// corrupt if sizes, scales or symbols are not what the options allow.
 inline void dequantise(const Quantised& quantised, const QuantiseOptions& options,
                        std::span<float> out) {
@@ -139,32 +182,8 @@ inline void dequantise(const Quantised& quantised, const QuantiseOptions& option
   restore_words(quantised, options.kind, out.data());
 }
 
-/// sum += part. Symbols that no longer fit a byte get two. Throws invalid_argument if the kind is
-/// not additive, transport if the sizes or scales differ, limit if two bytes do not hold the sum.
-inline void add(Quantised& sum, const Quantised& part, const QuantiseOptions& options) {
-  check_quantised(sum, options);
-  check_quantised(part, options);
-  if (!traits_of(options).additive)
-    fail(ErrorKind::invalid_argument, "add: symbols of this quantiser cannot be summed");
-  check_same_shape(sum, part);
-  const std::uint32_t terms = sum.terms + part.terms;  // at most 65535 each
-  const std::uint32_t below = alphabet(options, terms);
-  if (below > 65536)
-    fail(ErrorKind::limit, "add: the sum of {} ranks does not fit symbols of two bytes", terms);
-  if (auto* octets = std::get_if<Octets>(&sum.symbols); octets != nullptr && below > 256)
-    sum.symbols = Words(octets->begin(), octets->end());
-  // The result fits: symbols of both were below their alphabets.
-  std::visit(
-      [](auto& to, const auto& from) {
-        simd::dispatch([&] { add_symbols(to.data(), from.data(), from.size()); });
-      },
-      sum.symbols, part.symbols);
-  sum.terms = terms;
-}
-
 }  // namespace quantise_decoder
 
-using quantise_decoder::add;
 using quantise_decoder::dequantise;
 
 }  // namespace gradwire::lossy

@@ -72,11 +72,12 @@ Neighbours neighbours(double size, double scale, const QuantiseOptions& options)
   return {below, below + step};
 }
 
-void expect_unbiased(const QuantiseOptions& options, const Values& values, const Values& scales) {
+void expect_unbiased(const QuantiseOptions& options, const Values& values) {
+  const Values scales = quantised(values, options).scales;
   std::vector<double> mean(values.size());
   for (int seed = 0; seed < kSeeds; ++seed) {
     const Draws draws{.seed = static_cast<std::uint64_t>(seed), .first = 0};
-    const Values back = restored(quantised(values, options, draws, scales), options);
+    const Values back = restored(quantised(values, options, draws), options);
     for (std::size_t i = 0; i < values.size(); ++i) mean[i] += double{back[i]} / kSeeds;
   }
   for (std::size_t i = 0; i < values.size(); ++i) {
@@ -97,14 +98,64 @@ TEST(Quantise, IsUnbiasedOverSeedsWhereItSaysSo) {
     if (!traits_of(each.options).unbiased) continue;
     SCOPED_TRACE(each.name);
     ++tried;
-    const Values values = some_values(100, 6);
-    Values scales;
-    ASSERT_TRUE(measure_scales(values, each.options, scales));
-    expect_unbiased(each.options, values, scales);
-    for (float& scale : scales) scale *= 1.3F;  // agreed with ranks that have larger ones
-    if (!scales.empty()) expect_unbiased(each.options, values, scales);
+    expect_unbiased(each.options, some_values(100, 6));
   }
   EXPECT_EQ(tried, 7);
+}
+
+/// Values of the largest bucket that n values have, at least 1.
+double bucket_of(const QuantiseOptions& options, std::size_t n) noexcept {
+  const std::size_t most = options.bucket_values == 0 ? n : std::min(options.bucket_values, n);
+  return static_cast<double>(std::max<std::size_t>(most, 1));
+}
+
+/// A value between two levels errs by f (1 - f) (N / s)^2 in the mean, which is at most
+/// (N / 2s)^2 and at most |x| N / s. Sums over the bucket are bounded by |x|_1 <= sqrt(b) |x|, and
+/// N <= |x|; with the norm max one value does not err.
+double uniform_bound(const QuantiseOptions& options, double b) noexcept {
+  const double s = options.levels;
+  const bool is_max = options.norm == Norm::max;
+  const double steps = (is_max ? b - 1 : b) / (4 * s * s);
+  if (options.rounding == Rounding::random) return std::min(steps, std::sqrt(b) / s);
+  return std::min(steps, is_max ? 1 - 1 / b : 1);
+}
+
+/// One value at N, the others at a N with the worst a: (sqrt(b) - 1) / 2. What is clipped errs by
+/// |x - c|^2, and |c|^2 + |x - c|^2 <= |x|^2.
+double ternary_bound(const QuantiseOptions& options, double b) noexcept {
+  const double rounding = (std::sqrt(b) - 1) / 2;
+  return options.clip_deviations == 0 ? rounding : std::max(rounding, 1.0);
+}
+
+/// Half a unit in the last of kFraction bits; under the normal range half of a fixed step, in
+/// units of the bucket's largest.
+double octet_bound(double relative, double step, double b) noexcept {
+  return relative * relative + b * step * step;
+}
+
+/// An upper bound of E |Q(x) - x|^2 / |x|^2 for n values with scales of their own, in exact
+/// arithmetic and within the type's normal range; at most 1 where contractive.
+double error_bound(const QuantiseOptions& options, std::size_t n) noexcept {
+  const double b = bucket_of(options, n);
+  switch (options.kind) {
+    case uniform:
+      return uniform_bound(options, b);
+    case ternary:
+      return ternary_bound(options, b);
+    case sign:  // |x|^2 (1 - r^2) and 2 |x|^2 (1 - r), r = |x|_1 / (sqrt(b) |x|) >= 1 / sqrt(b)
+      return options.norm == Norm::l1 ? 1 - 1 / b : 2 * (1 - 1 / std::sqrt(b));
+    case natural:  // f (1 - f) / (1 + f)^2 of x^2 is largest at f = 1/3
+      return 0.125;
+    case bf16:
+      return 0x1p-16;
+    case f16:
+      return 0x1p-22;
+    case e4m3:
+      return octet_bound(0x1p-4, 0x1p-10 / 448, b);
+    case e5m2:
+      return octet_bound(0x1p-3, 0x1p-17 / 57344, b);
+  }
+  return 1;
 }
 
 /// Mean over seeds of |Q(x) - x|^2 / |x|^2, and its standard error.

@@ -1,4 +1,4 @@
-// Quantisers: exact where they are exact, sums of symbols, edges, refusals. Their errors are the
+// Quantisers: exact where they are exact, edges, refusals. Their errors are the
 // matter of quantise_error_test.cc.
 
 #include <algorithm>
@@ -201,71 +201,6 @@ TEST(Casts, ClipWhatIsTooLarge) {
             (Values{0x1.fep127F, -0x1.fep127F}));
 }
 
-/// Ranks that agree on the largest scale of each bucket.
-std::vector<Quantised> from_ranks(const QuantiseOptions& options, unsigned ranks, std::size_t n) {
-  Values agreed(scale_count(options, n));
-  for (unsigned rank = 0; rank < ranks; ++rank) {
-    Values own;
-    EXPECT_TRUE(measure_scales(some_values(n, rank), options, own));
-    for (std::size_t i = 0; i < own.size(); ++i) agreed[i] = std::max(agreed[i], own[i]);
-  }
-  std::vector<Quantised> all;
-  for (unsigned rank = 0; rank < ranks; ++rank)
-    all.push_back(quantised(some_values(n, rank), options, {.seed = rank, .first = 0}, agreed));
-  return all;
-}
-
-TEST(Add, GivesTheSumOfTheDequantised) {
-  for (const Case& each : all_cases()) {
-    if (!traits_of(each.options).additive || each.options.levels == 32767) continue;
-    SCOPED_TRACE(each.name);
-    const std::vector<Quantised> ranks = from_ranks(each.options, 5, 300);
-    Quantised sum = ranks[0];
-    std::vector<double> expected(300);
-    std::vector<double> size(300);
-    for (std::size_t rank = 0; rank < 5; ++rank) {
-      if (rank > 0) add(sum, ranks[rank], each.options);
-      const Values values = restored(ranks[rank], each.options);
-      for (std::size_t i = 0; i < 300; ++i) expected[i] += double{values[i]};
-      for (std::size_t i = 0; i < 300; ++i) size[i] += std::fabs(double{values[i]});
-    }
-    EXPECT_EQ(sum.terms, 5u);
-    const Values values = restored(sum, each.options);
-    // Levels are added exactly; a quotient and a product are rounded, here and in each rank.
-    for (std::size_t i = 0; i < 300; ++i)
-      EXPECT_NEAR(double{values[i]}, expected[i], 4.01 * 0x1p-24 * size[i]);
-    Quantised turned = ranks[4];
-    for (const std::size_t rank : {2u, 0u, 3u, 1u}) add(turned, ranks[rank], each.options);
-    EXPECT_EQ(symbols_of(turned), symbols_of(sum)) << "in any order";
-  }
-}
-
-TEST(Add, TakesTwoBytesWhenTheSumNeedsThemAndRefusesMore) {
-  const QuantiseOptions options{.bucket_values = 0};
-  const Quantised one = quantised({1, -1}, options);
-  Quantised sum = one;
-  add(sum, one, options);
-  EXPECT_EQ(symbols_of(sum), (Numbers{508, 0}));
-  EXPECT_EQ(restored(sum, options), (Values{2, -2}));
-  Quantised doubled = one;
-  add(doubled, sum, options);  // a sum into a part
-  EXPECT_EQ(restored(doubled, options), (Values{3, -3}));
-  const QuantiseOptions wide{.levels = 32767};
-  Quantised full = quantised({1, -1}, wide);
-  refusal(ErrorKind::limit, [&] { add(full, Quantised(full), wide); });
-}
-
-TEST(Add, RefusesWhatCannotBeSummed) {
-  const QuantiseOptions options{.bucket_values = 2};
-  Quantised sum = quantised({1, 2, 3}, options);
-  const std::string message =
-      refusal(ErrorKind::transport, [&] { add(sum, quantised({1, 2, 4}, options), options); });
-  EXPECT_EQ(message, "add: scale 1 is 3 here and 4 there; ranks must agree on it");
-  refusal(ErrorKind::transport, [&] { add(sum, quantised({1, 2}, options), options); });
-  Quantised powers = quantised({1}, {.kind = natural});
-  refusal(ErrorKind::invalid_argument, [&] { add(powers, powers, {.kind = natural}); });
-}
-
 TEST(Quantise, ReportsNanAndInfinityAlikeForAllKinds) {
   for (const Case& each : all_cases())
     for (const float bad : {NAN, -NAN, INFINITY, -INFINITY})
@@ -276,11 +211,6 @@ TEST(Quantise, ReportsNanAndInfinityAlikeForAllKinds) {
         Quantised out = quantised(some_values(10, 4), each.options);
         EXPECT_FALSE(quantise(values, each.options, {}, out));
         EXPECT_EQ(out.size() + out.scales.size(), 0u);
-        Values scales(3);
-        EXPECT_FALSE(measure_scales(values, each.options, scales));
-        EXPECT_TRUE(scales.empty());
-        const Values agreed(scale_count(each.options, 100), 1);
-        EXPECT_FALSE(quantise(values, each.options, {}, agreed, out));
       }
 }
 
@@ -298,12 +228,6 @@ TEST(Quantise, TakesNothingZerosAndOneValue) {
   }
 }
 
-TEST(Quantise, ClipsToAgreedScales) {
-  const QuantiseOptions options{.kind = ternary};
-  const Quantised out = quantised({5, -5}, options, {}, Values{2});
-  EXPECT_EQ(restored(out, options), (Values{2, -2}));
-}
-
 TEST(Quantise, RefusesOptionsOutOfRange) {
   for (const QuantiseOptions& options :
        {QuantiseOptions{.levels = 0}, QuantiseOptions{.levels = 32768},
@@ -312,12 +236,6 @@ TEST(Quantise, RefusesOptionsOutOfRange) {
         QuantiseOptions{.kind = ternary, .clip_deviations = NAN},
         QuantiseOptions{.kind = static_cast<QuantiserKind>(8)}})
     refusal(ErrorKind::invalid_argument, [&] { (void)quantised({1}, options); });
-}
-
-TEST(Quantise, RefusesScalesThatDoNotFit) {
-  const QuantiseOptions options{.bucket_values = 2};
-  for (const Values& scales : {Values{1}, Values{1, 1, 1}, Values{1, -1}, Values{NAN, 1}})
-    refusal(ErrorKind::invalid_argument, [&] { (void)quantised({1, 2, 3}, options, {}, scales); });
 }
 
 TEST(Dequantise, RefusesWhatNoRankSends) {
@@ -334,11 +252,8 @@ TEST(Dequantise, RefusesWhatNoRankSends) {
   expect_corrupt(uniform7, [](Quantised& q) { q.scales[1] = -1; });
   expect_corrupt(uniform7, [](Quantised& q) { q.scales[1] = INFINITY; });
   expect_corrupt(uniform7, [](Quantised& q) { q.scales.pop_back(); });
-  expect_corrupt(uniform7, [](Quantised& q) { q.terms = 0; });
-  expect_corrupt(uniform7, [](Quantised& q) { q.terms = 0xffffffff; });
   expect_corrupt({.kind = natural}, [](Quantised& q) { std::get<Words>(q.symbols)[0] = 255; });
   expect_corrupt({.kind = natural}, [](Quantised& q) { std::get<Words>(q.symbols)[0] = 512; });
-  expect_corrupt({.kind = natural}, [](Quantised& q) { q.terms = 2; });
   expect_corrupt({.kind = bf16}, [](Quantised& q) { q.symbols = Octets(3); });
   Values two(2);
   const Quantised three = quantised({1, 2, 3}, uniform7);

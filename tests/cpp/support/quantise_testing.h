@@ -62,13 +62,6 @@ inline Quantised quantised(const Values& values, const QuantiseOptions& options,
   return out;
 }
 
-inline Quantised quantised(const Values& values, const QuantiseOptions& options, const Draws& draws,
-                           const Values& scales) {
-  Quantised out;
-  EXPECT_TRUE(quantise(values, options, draws, scales, out));
-  return out;
-}
-
 inline Values restored(const Quantised& quantised, const QuantiseOptions& options) {
   Values values(quantised.size());
   dequantise(quantised, options, values);
