@@ -52,6 +52,19 @@ inline Octets indices_of(const TableQuantiser& quantiser, const Values& rotated,
   return indices;
 }
 
+/// entries[i] = T[indices[i]]; may be the same memory.
+inline void look_up_entries(const TableQuantiser& quantiser, const Octets& indices,
+                            Octets& entries) {
+  for (std::size_t i = 0; i < indices.size(); ++i)
+    entries.at(i) = quantiser.table().entries.at(indices[i]);
+}
+
+/// sums[i] += T[indices[i]]
+inline void sum_entries(const TableQuantiser& quantiser, const Octets& indices, Sums& sums) {
+  for (std::size_t i = 0; i < indices.size(); ++i)
+    sums.at(i) += quantiser.table().entries.at(indices[i]);
+}
+
 /// |decoded - mean|^2 / |mean|^2
 inline double error_of_mean(const std::vector<Values>& ranks, const Values& decoded) {
   double error = 0, square = 0;

@@ -94,20 +94,6 @@ void TableQuantiser::check_indices(std::span<const std::uint8_t> indices) const 
     fail(ErrorKind::corrupt, "indices: {} found, below {} allowed", most, table_.entries.size());
 }
 
-void TableQuantiser::to_entries(std::span<const std::uint8_t> indices,
-                                std::span<std::uint8_t> entries) const {
-  check_size("entries", entries.size(), indices.size());
-  check_indices(indices);
-  for (std::size_t i = 0; i < indices.size(); ++i) entries[i] = entries_[indices[i]];
-}
-
-void TableQuantiser::add_entries(std::span<const std::uint8_t> indices,
-                                 std::span<std::uint32_t> sums) const {
-  check_size("sums", sums.size(), indices.size());
-  check_indices(indices);
-  for (std::size_t i = 0; i < indices.size(); ++i) sums[i] += entries_[indices[i]];
-}
-
 void TableQuantiser::add_byte_entries(std::span<const std::uint8_t> indices,
                                       std::span<std::uint8_t> sums) const {
   check_size("sums", sums.size(), indices.size());

@@ -54,13 +54,8 @@ class TableQuantiser {
                            std::span<const float> norms, const Draws& draws,
                            std::span<std::uint8_t> entries) const;
 
-  /// entries[i] = T[indices[i]]; may be the same memory. Throws corrupt for an index of no entry.
-  void to_entries(std::span<const std::uint8_t> indices, std::span<std::uint8_t> entries) const;
-
-  /// sums[i] += T[indices[i]], for a server. Throws corrupt for an index of no entry, and changes
-  /// nothing then.
-  void add_entries(std::span<const std::uint8_t> indices, std::span<std::uint32_t> sums) const;
-  /// The same for sums that fit a byte.
+  /// sums[i] += T[indices[i]], for sums that fit a byte. Throws corrupt for an index of no entry,
+  /// and changes nothing then.
   void add_byte_entries(std::span<const std::uint8_t> indices, std::span<std::uint8_t> sums) const;
 
   /// The rotated mean of `terms` ranks, 1 or more. Throws corrupt if a sum is above top * terms.

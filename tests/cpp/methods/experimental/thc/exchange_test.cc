@@ -18,7 +18,7 @@ Values mean_of_one(Values values, const PowerBlocks& blocks, const TensorCoder& 
   rotate(values, blocks, coder.seed_of(0, true));
   std::vector<std::uint8_t> entries(blocks.padded());
   quantiser.quantise(values, blocks, norms, {coder.seed_of(0, false), 0}, entries);
-  quantiser.to_entries(entries, entries);
+  for (std::uint8_t& entry : entries) entry = quantiser.table().entries.at(entry);
   quantiser.decode(entries, blocks, norms, values);
   rotate_back(values, blocks, coder.seed_of(0, true));
   values.resize(blocks.values());

@@ -52,8 +52,8 @@ Values mean_by_thc(const std::vector<Values>& ranks, const PowerBlocks& blocks,
     values.resize(blocks.padded());
     rotate(values, blocks, 1);
     Octets entries = indices_of(quantiser, values, blocks, norms, 100 + rank);
-    quantiser.add_entries(entries, expected);
-    quantiser.to_entries(entries, entries);
+    sum_entries(quantiser, entries, expected);
+    look_up_entries(quantiser, entries, entries);
     pack_entries(entries, lanes, words);
     std::ranges::transform(total, words, total.begin(), std::plus<>());
   }
@@ -124,7 +124,7 @@ TEST(ThcMean, LosesARankByDividingByThoseThatCame) {
   const Values norms = norms_of(values, blocks);
   Sums sums(512);
   for (const std::uint64_t seed : {1u, 2u, 3u})
-    quantiser.add_entries(indices_of(quantiser, values, blocks, norms, seed), sums);
+    sum_entries(quantiser, indices_of(quantiser, values, blocks, norms, seed), sums);
   Values mean(512);
   quantiser.decode(sums, 3, blocks, norms, mean);
   EXPECT_LT(error_of_mean({values}, mean), 0.02);

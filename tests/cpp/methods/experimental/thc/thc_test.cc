@@ -48,7 +48,7 @@ TEST(Thc, EntriesThemselvesComeBack) {
     Octets expected(n), entries(n);
     for (std::size_t i = 0; i < n; ++i)
       expected[i] = static_cast<std::uint8_t>(i % quantiser.table().entries.size());
-    quantiser.to_entries(expected, entries);
+    look_up_entries(quantiser, expected, entries);
     Values values(n);
     quantiser.decode(entries, blocks, Values{3}, values);
     // Rounding may leave a value some 2^-22 of the range beside its entry: few draws see that.
@@ -64,7 +64,7 @@ TEST(Thc, QuantisesToTheEntriesOfItsIndices) {
     Values values = some_values(blocks.padded(), 2);
     const Values norms = norms_of(values, blocks);
     Octets expected = indices_of(quantiser, values, blocks, norms, 6), entries(expected.size());
-    quantiser.to_entries(expected, expected);
+    look_up_entries(quantiser, expected, expected);
     quantiser.quantise_to_entries(values, blocks, norms, {.seed = 6, .first = 0}, entries);
     EXPECT_EQ(entries, expected);
   }
@@ -84,8 +84,9 @@ TEST(Thc, IsUnbiasedWithinTheLimitAndClipsBeyond) {
   Octets entries(kPlaces);
   Values back(kPlaces);
   for (int seed = 0; seed < kSeeds; ++seed) {
-    quantiser.to_entries(
-        indices_of(quantiser, values, blocks, {8}, static_cast<std::uint64_t>(seed)), entries);
+    look_up_entries(quantiser,
+                    indices_of(quantiser, values, blocks, {8}, static_cast<std::uint64_t>(seed)),
+                    entries);
     quantiser.decode(entries, blocks, Values{8}, back);
     for (std::size_t i = 0; i < kPlaces; ++i) sums[i] += double{back[i]};
   }
@@ -113,7 +114,7 @@ TEST(Thc, ErrorOnNormalValuesIsWhatTheTablePromises) {
     const Table& table = quantiser.table();
     const Values norms = norms_of(values, blocks);
     Octets entries = indices_of(quantiser, values, blocks, norms, 3);
-    quantiser.to_entries(entries, entries);  // in place
+    look_up_entries(quantiser, entries, entries);  // in place
     Values back(n);
     quantiser.decode(entries, blocks, norms, back);
     double error = 0;
@@ -155,7 +156,7 @@ TEST(Thc, GivesTheSameOnEveryComputer) {
   const Octets indices = indices_of(quantiser, values, blocks, norms, 2);
   EXPECT_EQ(hash64(indices), 8653204752863365720u);
   Octets entries(indices.size());
-  quantiser.to_entries(indices, entries);
+  look_up_entries(quantiser, indices, entries);
   quantiser.decode(entries, blocks, norms, values);
   Bytes bytes;
   ByteWriter writer(bytes);
@@ -213,7 +214,7 @@ TEST(Thc, ZerosStayZerosAndFewValuesStayValues) {
       values.resize(blocks.padded());
       rotate(values, blocks, 4);
       Octets entries = indices_of(quantiser, values, blocks, norms, 5);
-      quantiser.to_entries(entries, entries);
+      look_up_entries(quantiser, entries, entries);
       quantiser.decode(entries, blocks, norms, values);
       rotate_back(values, blocks, 4);
       values.resize(n);
@@ -235,7 +236,7 @@ TEST(Thc, TheLargestNormStaysFinite) {
   const Values norms = norms_of(values, blocks);
   rotate(values, blocks, 4);
   Octets entries = indices_of(quantiser, values, blocks, norms, 5);
-  quantiser.to_entries(entries, entries);
+  look_up_entries(quantiser, entries, entries);
   quantiser.decode(entries, blocks, norms, values);
   rotate_back(values, blocks, 4);
   EXPECT_NEAR(values[77] / kMostNorm, 1, 0.02);
@@ -267,11 +268,10 @@ TEST(Thc, RefusesWhatDoesNotFit) {
   expect(refusal(ErrorKind::corrupt, [&] { quantiser.decode(sums, 2, blocks, norms, values); }),
          "sums: 41 found, at most 40 allowed for 2 ranks");
   octets[39] = 8;
-  const Sums before = sums;
-  expect(refusal(ErrorKind::corrupt, [&] { quantiser.add_entries(octets, sums); }),
+  Octets byte_sums(octets.size(), 1);
+  expect(refusal(ErrorKind::corrupt, [&] { quantiser.add_byte_entries(octets, byte_sums); }),
          "indices: 8 found, below 8");
-  EXPECT_EQ(sums, before);
-  refusal(ErrorKind::corrupt, [&] { quantiser.to_entries(octets, octets); });
+  EXPECT_EQ(byte_sums, Octets(octets.size(), 1));
 }
 
 }  // namespace
