@@ -4,9 +4,7 @@
 
 #include "api/frame_access.h"
 #include "base/fail.h"
-#include "base/hash.h"
 #include "lossless/table_trainer.h"
-#include "stages/entropy/static_tables.h"
 
 namespace gradwire {
 
@@ -30,11 +28,5 @@ std::string TableTrainer::family(unsigned tables, const std::string& provenance)
     fail(ErrorKind::invalid_argument, "tables=0: expected at least 1 table per alphabet");
   return lossless::family_text(state_->collector.family(tables), provenance);
 }
-
-std::uint64_t static_family_hash() {
-  return hash64(entropy::canonical_bytes(entropy::static_tables()));
-}
-
-std::size_t static_family_size() { return entropy::static_tables().size(); }
 
 }  // namespace gradwire

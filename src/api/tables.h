@@ -30,8 +30,4 @@ class TableTrainer {
   std::unique_ptr<State> state_;
 };
 
-/// XXH3-64 of the family that this build has, and the number of its tables.
-std::uint64_t static_family_hash();
-std::size_t static_family_size();
-
 }  // namespace gradwire

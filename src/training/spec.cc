@@ -27,7 +27,6 @@ void read_lossy(TrainingSpec& spec) {
     spec.has_state |= info.state != "none";
     spec.momentum = std::max(spec.momentum, info.momentum);
   }
-  spec.has_own_momentum = spec.momentum > 0;
 }
 
 std::string without_threads(const SpecInfo& info) {

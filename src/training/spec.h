@@ -54,7 +54,6 @@ struct TrainingSpec {
 
   // These describe a lossy method and its rules.
   bool has_state = false;
-  bool has_own_momentum = false;
   float momentum = 0;  ///< the largest that the spec names
 };
 

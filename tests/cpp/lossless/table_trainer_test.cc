@@ -14,6 +14,7 @@
 #include <gtest/gtest.h>
 
 #include "api/tables.h"
+#include "base/hash.h"
 #include "gradwire/compress.h"
 #include "gradwire/frame.h"
 #include "stages/entropy/huffman.h"
@@ -209,8 +210,8 @@ TEST(StaticFamily, CodesEverySymbolAndHasItsHash) {
       EXPECT_GT(entropy::static_code(table).lengths[s], 0) << table.id << ", symbol " << s;
     }
   }
-  EXPECT_EQ(static_family_size(), entropy::static_tables().size());
-  EXPECT_EQ(static_family_hash(), 0x962cbc35319b932c) << "docs/spec/format.md 4.5 has this hash";
+  EXPECT_EQ(hash64(entropy::canonical_bytes(entropy::static_tables())), 0x962cbc35319b932c)
+      << "docs/spec/format.md 4.5 has this hash";
 }
 
 TEST(StaticFamily, DecodesAfterARoundTrip) {

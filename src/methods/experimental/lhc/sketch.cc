@@ -142,10 +142,4 @@ void restore_sums(const SketchPlan& plan, std::span<std::int32_t> payload,
   }
 }
 
-SketchBits bits_of(const SketchPlan& plan) noexcept {
-  const std::size_t lanes = plan.options.block_values;
-  return {8 * std::uint64_t{index_bytes(plan.values, lanes)},
-          32 * std::uint64_t{plan.cells} * lanes, 32 * std::uint64_t{plan.direct.size()} * lanes};
-}
-
 }  // namespace gradwire::lossy

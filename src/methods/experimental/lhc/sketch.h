@@ -116,16 +116,4 @@ void fill_payload(const SketchPlan& plan, std::span<const std::int32_t> values,
 void restore_sums(const SketchPlan& plan, std::span<std::int32_t> payload,
                   std::span<std::int32_t> sums);
 
-// --- accounting --------------------------------------------------------------------------
-
-/// Bits that a rank contributes once.
-struct SketchBits {
-  std::uint64_t index = 0;   ///< whole bytes
-  std::uint64_t cells = 0;   ///< 32 an integer
-  std::uint64_t direct = 0;  ///< 32 an integer
-  std::uint64_t total() const noexcept { return index + cells + direct; }
-};
-
-SketchBits bits_of(const SketchPlan& plan) noexcept;
-
 }  // namespace gradwire::lossy
