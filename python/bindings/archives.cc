@@ -409,7 +409,6 @@ void bind_archives(nb::module_& module) {
            "method"_a)
       .def("add_delta", &add_delta, "name"_a, "data"_a.noconvert(), "dtype"_a, "shape"_a,
            "reference"_a.noconvert(), "error"_a)
-      .def("size", &ArchiveWriter::size)
       .def("finish", &finish);
   nb::class_<HeldArchive>(module, "ArchiveReader")
       .def(nb::init<InputBytes, std::uint64_t, int>(), "frame"_a.noconvert(), "max_output"_a,

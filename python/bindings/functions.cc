@@ -153,11 +153,8 @@ void bind_functions(nb::module_& module) {
       .def_ro("state", &SpecInfo::state)
       .def_ro("state_bytes", &SpecInfo::state_bytes)
       .def_ro("is_experimental", &SpecInfo::is_experimental)
-      .def_ro("spans_model", &SpecInfo::spans_model)
       .def_ro("has_equal_results", &SpecInfo::has_equal_results)
-      .def_ro("every", &SpecInfo::every)
-      .def_ro("momentum", &SpecInfo::momentum)
-      .def_ro("options", &SpecInfo::options);
+      .def_ro("every", &SpecInfo::every);
   module.def("describe_spec", &describe_spec, "spec"_a);
   module.def(
       "compress_bound",

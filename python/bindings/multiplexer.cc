@@ -60,14 +60,11 @@ void bind_multiplexer(nb::module_& module) {
       .def("__init__", &make_multiplexer, arg("rank"), arg("world"), arg("window_bytes"),
            arg("segment_bytes"), arg("threads"), arg("nodes"))
       .def("start", &Multiplexer::start, arg("exchange"))
-      .def("has_room", &Multiplexer::has_room)
       .def("progress", &Multiplexer::progress, nb::call_guard<nb::gil_scoped_release>())
-      .def("next_finished", &Multiplexer::next_finished)
       .def("next_send", &next_send)
       .def("sent", &Multiplexer::sent, arg("peer"))
       .def("post_receive", &post_receive, arg("peer"))
-      .def("received", &Multiplexer::received, arg("peer"))
-      .def("expected", &Multiplexer::expected);
+      .def("received", &Multiplexer::received, arg("peer"));
   nb::class_<NodeIdentity>(module, "NodeIdentity")
       .def(nb::init<std::uint64_t, std::uint64_t, std::uint64_t>(), arg("label"), arg("machine"),
            arg("host"))

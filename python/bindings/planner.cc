@@ -27,14 +27,12 @@ void bind_planner(nb::module_& module) {
       .def_rw("world", &PlannerOptions::world)
       .def_rw("every", &PlannerOptions::every)
       .def_rw("guess", &PlannerOptions::guess)
-      .def_rw("message_s", &PlannerOptions::message_s)
       .def_rw("piece_bytes", &PlannerOptions::piece_bytes)
       .def_rw("plans_tensors", &PlannerOptions::plans_tensors);
   nb::class_<Planner>(module, "Planner")
       .def(nb::init<const PlannerOptions&, unsigned>(), "options"_a, "threads"_a = 1)
       .def_static("codings", &Planner::codings)
       .def_prop_ro("candidate", &Planner::candidate)
-      .def_prop_ro("plan_id", &Planner::plan_id)
       .def_prop_ro("wants_gradients", &Planner::wants_gradients)
       .def_prop_ro("decides", &Planner::decides)
       .def("assign",
