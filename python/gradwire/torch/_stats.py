@@ -272,9 +272,9 @@ class Counters:
             else:
                 stats.to_owners += Way(original, sent)
 
-    def add_plain(self, size: int, wait_s: float, buckets: int = 1) -> None:
+    def add_plain(self, size: int, wait_s: float) -> None:
         with self._lock:
-            self._stats.buckets += buckets
+            self._stats.buckets += 1
             self._stats.plain_bytes += size
             self._stats.wait_ms += 1e3 * wait_s
 

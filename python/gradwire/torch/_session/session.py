@@ -115,7 +115,7 @@ class Session:
         routes: list[Route | None]
         if (own := self._connected) is None:
             self._plain = PlainRoute(context)
-            self._supervisor = Unsupervised(context, self._plain)
+            self._supervisor = Unsupervised(context)
             routes = [self._blockwise, self._plain]
         else:
             self._plain = PlainRoute(context, own.supervisor, own.agreements)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from gradwire.errors import TransportError
 from gradwire.torch._comm.peers import CollectiveError
 from gradwire.torch._session.context import Context
-from gradwire.torch._session.routes.plain import PlainRoute
 from gradwire.torch._session.supervisor import Result
 from gradwire.torch._session.transfer import Pending
 
@@ -20,9 +19,9 @@ class Unsupervised:
 
     error = None
 
-    def __init__(self, context: Context, route: PlainRoute) -> None:
+    def __init__(self, context: Context) -> None:
         self.maximum = context.group.maximum
-        self._context, self._route, self._is_closed = context, route, False
+        self._context, self._is_closed = context, False
 
     @contextlib.contextmanager
     def opening(self, work: Pending) -> Iterator[bool]:
