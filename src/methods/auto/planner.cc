@@ -46,7 +46,6 @@ std::vector<CompressOptions> Planner::codings() {
 }
 
 std::size_t Planner::candidate() const { return state_->runner.plan().fallback; }
-std::uint64_t Planner::plan_id() const { return state_->runner.plan_id(); }
 
 void Planner::assign(std::string_view bucket, std::span<BucketTensor> tensors,
                      std::uint32_t first_group) const {

@@ -67,8 +67,6 @@ class Planner {
 
   /// This step's main candidate. With 0 nothing is compressed, so a plain collective will do.
   std::size_t candidate() const;
-  /// Equal in steps that have the same plan.
-  std::uint64_t plan_id() const;
   /// Sets `partitions`, and `group` to `first_group` plus the candidate, of the tensors of group 0.
   /// `bucket` is a name that is the same on all ranks.
   void assign(std::string_view bucket, std::span<BucketTensor> tensors,
