@@ -53,9 +53,9 @@ class Inputs:
             element
         )
 
-    def widened_from_fp8(self, size: int) -> Array:
+    def widened_from_fp8(self, shape: Shape) -> Array:
         """Return bf16 weights that had been fp8, with a scale for each row."""
-        weights = 0.02 * self._normal(*self.matrix_shape(size, "bf16"))
+        weights = 0.02 * self._normal(*shape)
         scales = np.abs(weights).max(axis=1, keepdims=True) / 448
         narrow = (weights / scales).astype(numpy_dtype("f8_e4m3"))
         widened: Array = (narrow.astype(np.float32) * scales).astype(numpy_dtype("bf16"))
@@ -80,7 +80,7 @@ class Inputs:
             "f32, masked to ±0": x * (draws < 0.5),
             "f32, bf16 over 3": x.astype(numpy_dtype("bf16")).astype(np.float32) / 3,
             "f32, half clipped": x.clip(-median, median),
-            "bf16 widened from fp8": self.widened_from_fp8(size),
+            "bf16 widened from fp8": self.widened_from_fp8(self.matrix_shape(size, "bf16")),
         }
 
     def small_tensors(self) -> dict[str, list[Shape]]:

@@ -63,10 +63,12 @@ def weights(context: Context) -> Iterator[Row]:
         own, other = codec("delta", "", new, old), codec("contexts", "lossless", new)
         case = "`delta` that is thrown away", dtype, "C++", new.nbytes
         yield Row(*case, own.encode, "`compress`", other.encode, limit=1.5)
-    x = context.inputs.widened_from_fp8(size)
-    own, other = (codec("contexts", spec, x) for spec in ("lossless", "lossless(coder=huffman)"))
-    case = "`lossless` encode", "bf16 widened from fp8", "C++", x.nbytes
-    yield Row(*case, own.encode, "`coder=huffman`", other.encode, limit=2)
+    # From some 3,000 columns on, values recur so often in a row that zstd saves bytes.
+    for columns, limit in ((2048, 2), (4096, None)):
+        x = context.inputs.widened_from_fp8((max(1, size // (2 * columns)), columns))
+        own, other = (codec("contexts", s, x) for s in ("lossless", "lossless(coder=huffman)"))
+        case = "`lossless` encode", f"bf16 from fp8, {columns:,} columns", "C++", x.nbytes
+        yield Row(*case, own.encode, "`coder=huffman`", other.encode, limit=limit)
 
 
 def programs(context: Context) -> Iterator[Row]:
