@@ -212,12 +212,12 @@ TEST(Sketch, DamageToACellIsFound) {
 TEST(Sketch, CountsItsPayload) {
   const auto ranks = sparse_ranks(1001, 300, 1, 2, 9, 4);
   const SketchPlan plan = plan_of(union_of(ranks, 1), 1001, {.cells = 1.2});
-  EXPECT_EQ(index_bytes(plan.values, 1), 126u);
+  EXPECT_EQ(index_bytes(plan.values, std::size_t{1}), 126u);
   EXPECT_EQ(plan.cells, 360u);
   EXPECT_EQ(plan.payload_values(), plan.cells + plan.direct.size());
   EXPECT_DOUBLE_EQ(payload_per_block(plan), static_cast<double>(plan.payload_values()) / 300);
   const SketchPlan blocks = plan_of(Index(8, 0xff), 1024, {.block_values = 16});
-  EXPECT_EQ(index_bytes(blocks.values, 16), 8u);
+  EXPECT_EQ(index_bytes(blocks.values, std::size_t{16}), 8u);
   EXPECT_EQ(blocks.payload_values(), 16 * (blocks.cells + blocks.direct.size()));
   EXPECT_EQ(payload_per_block(plan_of({}, 0, {})), 0);
 }
