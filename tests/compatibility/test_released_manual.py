@@ -28,7 +28,6 @@ ATTACHING = [
     *(f"@guide/lossy#{number}" for number in (0, 1, 5, 6, 7)),
     "@guide/nodes#0",
     "@guide/nodes#2",
-    "@guide/ddp#2\nstate = type('State', (), {'stats': lambda: gradwire.torch.stats(model)})",
 ]
 #: Each of these follows that script under `powersgd`.
 CONTINUING = {
@@ -53,6 +52,19 @@ SCRIPTS = {
     "README": (2, "@README#3"),
     "ddp": (2, "@guide/ddp#0"),
     "backend": (2, "@guide/backend#0\ndist.destroy_process_group()"),
+    "rules": (
+        2,
+        """
+import gradwire.torch, torch
+model = torch.nn.Sequential(torch.nn.Embedding(256, 64), torch.nn.Linear(64, 256))
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(model)
+@guide/ddp#2
+model(torch.arange(32)).square().mean().backward()
+print(gradwire.torch.stats(model).size_fraction)
+torch.distributed.destroy_process_group()
+""",
+    ),
     "diloco": (2, "@guide/diloco#0"),
     "fsdp": (2, "@guide/fsdp#0\nbatch = torch.randn(32, 256)\n@guide/troubleshooting#0"),
     "gossip": (2, "@guide/gossip#0"),
