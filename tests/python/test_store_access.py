@@ -66,6 +66,17 @@ def test_a_version_of_a_private_source_is_private(source: str, private: str) -> 
     assert open_files("store") == set()
 
 
+@pytest.mark.parametrize(("umask", "expected"), [(0o077, 0o600), (0o022, 0o640), (0o007, 0o660)])
+def test_the_umask_applies_to_what_is_made_from_a_file_of_a_group(umask, expected) -> None:
+    os.chmod("new/model.safetensors", 0o660)
+    os.mkdir("store")
+    os.umask(umask)
+    run("delta", "--chain", "store", "new/model.safetensors")
+    run("checkout", "store", "-o", "w.safetensors")
+    for name in ("store/00000000.anchor.gw", "store/manifest.json", "w.safetensors"):
+        assert stat.S_IMODE(os.stat(name).st_mode) == expected, name
+
+
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root to give a file to any group")
 def test_the_group_of_a_source_passes_through_a_store() -> None:
     os.chown("new/model.safetensors", -1, TEAM)

@@ -1,6 +1,7 @@
 #include "files/io/access.h"
 
 #include <algorithm>
+#include <fstream>
 
 #include "store/system_calls.h"
 
@@ -10,6 +11,17 @@ namespace {
 constexpr unsigned kRead = 4, kEnter = 1;
 
 }  // namespace
+
+// umask() can read the mask only by changing it, for all threads.
+mode_t under_umask(mode_t mode) {
+  constexpr std::string_view kField = "Umask:";
+  std::ifstream status("/proc/self/status");
+  for (std::string line; std::getline(status, line);) {
+    if (line.starts_with(kField))
+      return mode & ~static_cast<mode_t>(std::stoul(line.substr(kField.size()), nullptr, 8));
+  }
+  return mode & 0700U;
+}
 
 // Who belongs to a group is unknown, so an entry for a user counts against every group.
 bool Access::Source::admits_group(std::optional<gid_t> group) const {
@@ -95,7 +107,7 @@ std::optional<Rights> Access::for_new(std::optional<mode_t> mode) const {
   if (model == sources_.end()) model = sources_.begin();
   Rights rights = model == sources_.end() ? Rights() : model->rights;
   rights.owner.reset();
-  rights.set_mode(mode.value_or(0644U));
+  rights.set_mode(mode ? *mode : under_umask(0666U));
   // A folder that takes a file's ACL must let the readers enter. The mask limits that as before.
   if (rights.has_acl() && (rights.mask() & kEnter) != 0 && model->needed == kRead) {
     const auto admit = [](unsigned& bits) { bits |= (bits & kRead) != 0 ? kEnter : 0; };

@@ -11,6 +11,9 @@ namespace gradwire::files {
 
 using staging::Rights;
 
+/// Takes the bits of the process's umask from a mode.
+mode_t under_umask(mode_t mode);
+
 /// The people who may read every one of some files, and enter every one of some folders. Without
 /// any, that is everyone. The owner of an output is always among them.
 class Access {

@@ -71,7 +71,7 @@ void OutputFolder::adopt(const std::filesystem::path& relative, const std::strin
   const auto known = folders_.find(relative);
   const Access& access = limits_[relative];
   if (known == folders_.end() && access.is_public()) return;
-  const mode_t mode = known == folders_.end() ? 0755U : known->second.mode;
+  const mode_t mode = known == folders_.end() ? under_umask(0777U) : known->second.mode;
   Rights rights = access.for_new(mode).value_or(Rights());
   if (known != folders_.end()) created_.emplace_back(path, known->second);
   rights.set_mode(rights.mode | 0700U);
