@@ -35,7 +35,7 @@ class FolderStore(Store):
     def __repr__(self) -> str:
         return str(self._path)
 
-    def _folder(self) -> Path:
+    def _folder_for_access(self) -> Path:
         return self._path
 
     def read(self, name: str) -> bytes | Bytes:
@@ -150,7 +150,7 @@ class FsspecStore(Store):
                 return []
             return [place.rstrip("/").rsplit("/", 1)[-1] for place in found]
 
-    def _folder(self) -> Path | None:
+    def _folder_for_access(self) -> Path | None:
         return Path(self._path) if "file" in _protocols(self._fs) else None
 
     def _place(self, name: str) -> str:

@@ -92,7 +92,7 @@ class Index(_core.StoreIndex):
 
     def __init__(self, store: Store) -> None:
         self.store, self._storage = store, IndexStorage(store)
-        super().__init__(self._storage, store._folder())
+        super().__init__(self._storage, store._folder_for_access())
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Index, (self.store,)

@@ -36,7 +36,7 @@ class Store:
         """Return the content of a file; raise FileNotFoundError, or FileError with ENOENT."""
         raise NotImplementedError
 
-    def _folder(self) -> Path | None:
+    def _folder_for_access(self) -> Path | None:
         """The local folder that has the files, whose access rights limit those of a checkout."""
         return None
 
