@@ -2,6 +2,7 @@
 
 import os
 import random
+import warnings
 
 import pytest
 import torch
@@ -97,6 +98,7 @@ def train(model, optimizer, edit):
 
 
 def check_scaling(rank, world, dtype):
+    warnings.filterwarnings("ignore", ".*will raise once")
     model, optimizer = sharded(layers(dtype))
     plain = replicated(layers(dtype))
     for name, edit in SCALING.items():
@@ -130,6 +132,40 @@ def check_dtypes(rank, world):
 
 def test_a_common_factor_gives_ddps_weights_and_other_edits_are_refused():
     successes(run_ranks(check_dtypes, 2))
+
+
+def check_idle_clipping(rank, world):
+    model, optimizer = sharded(layers())
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        train(model, optimizer, SCALING["divided"])
+    with pytest.warns(UserWarning, match="will raise once") as caught:
+        train(model, optimizer, clip_norm(1e4))
+    assert len(caught) == 1
+
+
+def test_clipping_that_has_not_yet_acted_is_announced_once():
+    successes(run_ranks(check_idle_clipping, 2))
+
+
+def check_own_sums(rank, world):
+    results = []
+    for model, optimizer in (sharded(layers()), replicated(layers())):
+        totals = [torch.zeros_like(p) for p in model.parameters()]
+        for step in range(2):
+            backward(model, step)
+            for total, p in zip(totals, model.parameters(), strict=True):
+                total += p.grad
+            optimizer.zero_grad()
+        for total, p in zip(totals, model.parameters(), strict=True):
+            p.grad = total
+        optimizer.step()
+        results.append(weights(model))
+    torch.testing.assert_close(*results)
+
+
+def test_gradients_may_be_assigned_after_zero_grad():
+    successes(run_ranks(check_own_sums, 2))
 
 
 def check_specs(rank, world):

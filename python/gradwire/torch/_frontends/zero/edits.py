@@ -9,6 +9,7 @@ or NumPy leave no other trace.
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -34,6 +35,8 @@ class EditWatch:
         self._parameters: list[Any] = []
         self._sample = Sampler()
         self._before: dict[int, torch.Tensor] = {}  # readings, by the number of the parameter
+        self._versions: dict[int, int] = {}  # of the gradients, at the end of their pass
+        self._has_idle_edit = self._has_warned = False
         self._accumulated: set[int] = set()  # in the running backward pass
         self._pass: int | None = None  # whose end is awaited
         self._unhook: list[Callable[[], object]] = []
@@ -64,6 +67,7 @@ class EditWatch:
     def accept(self) -> None:
         """Compare with the gradients as they are now."""
         self._before = self._read(self._before)
+        self._note_versions(self._before)
 
     def numbers(self) -> list[int]:
         """Return what ``conflicts`` needs the maximum over all ranks of."""
@@ -71,7 +75,10 @@ class EditWatch:
         if now := self._read(self._before):
             rows = _on_host([*(self._before[k] for k in now), *now.values()])
             types = [torch.finfo(reading.dtype) for reading in now.values()]
-            bounds[:, list(now)] = _factor_bounds(rows[: len(now)], rows[len(now) :], types)
+            before, after = rows[: len(now)], rows[len(now) :]
+            bounds[:, list(now)] = _factor_bounds(before, after, types)
+            if after.any() and np.array_equal(before, after):
+                self._has_idle_edit |= all(self._version(k) > self._versions[k] for k in now)
         least, most = bounds.view(np.int64)  # which keeps the order of nonnegative floats
         return [*least.tolist(), *(-most).tolist()]
 
@@ -79,6 +86,23 @@ class EditWatch:
         """Return the parameters whose gradients no single factor explains, alike on all ranks."""
         count = len(self._parameters)
         return [k for k in range(count) if joined[k] > -joined[count + k]]
+
+    def warn_of_idle_clipping(self) -> None:
+        """Clipping that has not yet acted multiplies by 1, and would fail only hours later."""
+        if self._has_idle_edit and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                "all gradients were modified after backward() without changing, as by clipping "
+                "below its limit. Unless the model is also wrapped in DDP, step() will raise once "
+                "that acts; clip with optimizer.clip_grad_norm_() or max_norm= instead",
+                stacklevel=4,
+            )
+
+    def _version(self, k: int) -> int:
+        return _compat.version_counter(self._parameters[k].grad)
+
+    def _note_versions(self, numbers: Iterable[int]) -> None:
+        self._versions.update((k, self._version(k)) for k in numbers)
 
     def _note(self, k: int) -> None:
         self._before.pop(k, None)
@@ -90,7 +114,9 @@ class EditWatch:
             _compat.after_outermost_backward(self._end_pass)
 
     def _end_pass(self) -> None:
-        self._before |= self._read(self._accumulated)
+        readings = self._read(self._accumulated)
+        self._before |= readings
+        self._note_versions(readings)
         self._accumulated = set()
 
     def _read(self, numbers: Iterable[int]) -> dict[int, torch.Tensor]:

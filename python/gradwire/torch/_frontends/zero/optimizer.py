@@ -126,6 +126,12 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         self._connected().name_step(self._shard.step_count)  # the backward pass sends gradients
         return loss
 
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients, as any optimizer does."""
+        super().zero_grad(set_to_none)
+        if self._reducer is not None:
+            self._reducer.edits.forget()
+
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> Any:
         """Clip the mean gradient, as ``torch.nn.utils.clip_grad_norm_`` does under DDP.
 

@@ -128,6 +128,7 @@ class Reducer:
         self._session.call(lines[0], lambda _: self._follow_parameters())
         is_due, *joined = self.agree(lines)
         self._check_edits(self.edits.conflicts(joined))
+        self.edits.warn_of_idle_clipping()
         del joined[: 2 * len(self._owned)]
         if is_due and self.lossy is not None and self._clipped is not None:
             self.lossy.lossy.discard(o.name for o in self._owned if o.run.grad is not None)
