@@ -29,7 +29,8 @@ TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
   for (const unsigned node : {0U, world_rank(), world_rank() / 2, world_rank() % 2}) {
     const LabeledComm comm(std::to_string(node));
     for (const std::uint64_t count : {0, 1, 5000})
-      Problem(DType::f32, count, {.piece_elements = 300}, 90).expect_right(comm.get());
+      Problem(DType::f32, count, {.order = SumOrder::rank, .piece_elements = 300}, 90)
+          .expect_right(comm.get());
     std::vector<float> values(4900);
     for (const char* const spec : {"topk", "qsgd", "powersgd"}) {
       std::iota(values.begin(), values.end(), static_cast<float>(world_rank()));

@@ -74,7 +74,8 @@ class Fragments : public ::testing::Test {
 };
 
 TEST_F(Fragments, CarryLosslessCallsOnlyBetweenNodes) {
-  const Problem problem(DType::f64, 160000, {.compress = {.coder = Coder::stored}}, 70);
+  const Problem problem(DType::f64, 160000,
+                        {.compress = {.coder = Coder::stored}, .order = SumOrder::rank}, 70);
   expect_fragments_only_between_nodes([&](MPI_Comm comm) {
     problem.expect_right(comm);  // The second call starts to send before its vote is counted.
     Bytes buffer = problem.input;

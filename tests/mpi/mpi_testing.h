@@ -42,7 +42,9 @@ struct Problem {
     for (unsigned r = 0; r < world_size(); ++r)
       inputs.push_back(draw_values(dtype, tensors, 1000 * seed + r));
     input = inputs[world_rank()];
-    expected = reference(dtype, inputs, options.order, options.mean);
+    // On one node, and with one rank on each, the order `node` must have the bits of `rank`.
+    const SumOrder order = options.order == SumOrder::node ? SumOrder::rank : options.order;
+    expected = reference(dtype, inputs, order, options.mean);
   }
   MPI_Count mpi_count() const { return static_cast<MPI_Count>(count); }
   mpi::Request start(void* buffer, MPI_Comm comm = MPI_COMM_WORLD) const {
