@@ -136,7 +136,7 @@ std::uint32_t read_by_table(BitReader& from, std::uint32_t count, std::uint8_t* 
   std::uint32_t left = count;
   const auto take = [&](std::uint64_t entry) {
     out.put(entry >> 16U, entry >> 8U & 255U);
-    left -= entry >> 8U & 255U;
+    left -= static_cast<std::uint32_t>(entry >> 8U & 255U);
     in.skip(entry & 255U);
   };
   while (left >= kPerWindow * kMaxFlagsPerEntry && in.has_window()) {
