@@ -20,7 +20,7 @@ read_module() {
   sources=(hardware/"${module%%_*}"/rtl/*.sv)
   [[ $module != hhuff_* ]] || sources+=(build/hardware/hhuff_tables.sv)
   echo "read_verilog -sv ${sources[*]}; chparam -set LANES $lanes $module"
-  echo "hierarchy -top $module; rename -top core; proc -norom"
+  echo "hierarchy -top $module; rename -top core"
 }
 
 # Mapping and timing both assume that a buffer drives each input, and each output drives 10 fF.
@@ -30,6 +30,7 @@ map_to_cells() {
   printf 'set_driving_cell BUFX2\nset_load 10\n' >"$out/constraints"
   yosys -q -w 'did not match' -p "
     $(read_module "$module" "$lanes")
+    proc -norom
     blackbox *_ram*
     synth -top core -noabc -run :fine
     select -assert-none t:\$div t:\$mod t:\$mem_v2 t:\$dlatch
@@ -86,11 +87,16 @@ measure_cells() {
 }
 
 # Leaves its LUTs, flip-flops, block RAMs of 36 Kbit and DSP slices in the file `fpga`.
+# Mapping each module alone is much faster than mapping the flattened core. The fixed tables must
+# become a ROM here, or Yosys turns them into a shifter that takes many minutes to reduce.
 measure_fpga() {
   local module=$1 lanes=$2 out=$3
-  yosys -q -p "
+  yosys -q -w 'Resizing cell port .*_ram' -p "
     $(read_module "$module" "$lanes")
-    synth_xilinx -family xcup -top core -flatten -noiopad -noclkbuf -nowidelut
+    proc
+    synth_xilinx -family xcup -top core -noiopad -noclkbuf -nowidelut
+    flatten
+    opt_clean
     tee -q -o $out/fpga.txt stat"
   awk '
     $1 ~ /^(LUT[1-6]|INV|SRL16E|SRLC32E)$/ { luts += $2; next }
