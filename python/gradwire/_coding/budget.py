@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from gradwire import _core
 from gradwire._coding.options import Coding
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import Bytes, location, raw_tensor
+from gradwire._tensors.places import errors_name
 from gradwire.errors import ArgumentError
 
 Written = tuple[Bytes, int]

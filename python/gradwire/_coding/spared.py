@@ -8,8 +8,8 @@ from typing import Any, TypeAlias
 
 from gradwire import _core
 from gradwire._core import Spared, TensorOutline
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import Bytes, location, raw_tensor, supported_dtype
+from gradwire._tensors.places import errors_name
 from gradwire.errors import ArgumentError
 
 SINGLE_NAME = "data"  # the command line tool calls the tensor of a .npy file so, too

@@ -21,7 +21,6 @@ from gradwire._coding.options import (
 from gradwire._coding.spared import SINGLE_NAME, Exact, outlines
 from gradwire._storage.io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._storage.lazy import Archive
-from gradwire._storage.places import errors_name
 from gradwire._tensors import module_versions
 from gradwire._tensors.arrays import (
     Bytes,
@@ -47,9 +46,11 @@ from gradwire._tensors.nested import (
     has_numbers,
     has_state_dict,
     is_nested,
+    shadows_structure,
     state_of,
     unflatten,
 )
+from gradwire._tensors.places import errors_name
 from gradwire._tensors.targets import Target, not_covered
 from gradwire._weights.statistics import stale_statistics
 from gradwire.dtypes import numpy_dtype
@@ -297,7 +298,7 @@ def _archive(state: Any, coding: Coding, reference: Any, limit: Limit) -> Bytes:
         # Other mappings may load each value on access, so only lossy coding scans them first.
         is_lossy = coding.lossy or coding.error or limit != (None, None)
         is_scanned = is_lossy or isinstance(tensors, dict)
-        if is_nested(tensors) if is_scanned else STRUCTURE in iter(tensors):
+        if is_nested(tensors) if is_scanned else shadows_structure(tensors):
             raise _NestedError
         if tensors is not state and has_numbers(tensors):
             raise _NestedError

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from gradwire import _core
-from gradwire._storage.places import errors_name
+from gradwire._tensors.places import errors_name
 from gradwire.errors import ArgumentError
 
 

@@ -17,8 +17,8 @@ import numpy as np
 
 from gradwire import _core
 from gradwire._storage.files import local_path, url_of, write_atomically
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import Bytes
+from gradwire._tensors.places import errors_name
 from gradwire._weights.backends import FsspecStore, resolve_url
 from gradwire._weights.store import file_errors
 from gradwire.errors import ArgumentError, CorruptError, FileError, TruncatedError

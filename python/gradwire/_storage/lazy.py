@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 
 from gradwire import _core
 from gradwire._coding.codec import TensorInfo, make_info
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import Framework, element_count, raw_tensor, to_numpy, to_torch
+from gradwire._tensors.places import errors_name
 from gradwire._tensors.targets import Target
 from gradwire.errors import ArgumentError, UnknownNameError
 

@@ -40,9 +40,22 @@ def state_of(state: Any) -> Mapping[Any, Any]:
 
 
 def is_nested(state: Mapping[Any, Any]) -> bool:
-    """A key named like STRUCTURE counts too, because only ``flatten`` can keep it."""
     kinds = set(map(type, state.values()))
-    return STRUCTURE in iter(state) or any(issubclass(kind, NESTING) for kind in kinds)
+    return any(issubclass(kind, NESTING) for kind in kinds) or shadows_structure(state)
+
+
+def shadows_structure(state: Mapping[Any, Any]) -> bool:
+    """Whether a tensor has the name STRUCTURE without being one, so that only ``flatten`` keeps it.
+
+    A real one is among the tensors of an opened archive, which may be saved again.
+    """
+    if STRUCTURE not in iter(state):
+        return False
+    try:
+        parse(state[STRUCTURE], dict.fromkeys(state).__getitem__)
+    except CorruptError:
+        return True
+    return False
 
 
 def has_numbers(state: Mapping[Any, Any]) -> bool:

@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 from gradwire import _core
 from gradwire._storage.archives import read_archive
 from gradwire._storage.io import File, name_of, read_file, warn_if_misnamed, write_file
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
 from gradwire._tensors.nested import STRUCTURE, flatten, state_of
+from gradwire._tensors.places import errors_name
 from gradwire._weights.adapt import FLOATS
 from gradwire.dtypes import numpy_dtype, parse_dtype
 from gradwire.errors import ArgumentError

@@ -13,9 +13,9 @@ from gradwire import _core
 from gradwire._coding.options import Coding, _whole_number, method_options, thread_count
 from gradwire._coding.spared import Exact, outlines
 from gradwire._storage.archives import check_name
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import RawTensor, location, raw_tensor
 from gradwire._tensors.nested import STRUCTURE, flatten, has_numbers, is_nested, state_of
+from gradwire._tensors.places import errors_name
 from gradwire._weights import adapt
 from gradwire._weights.backends import open_store
 from gradwire._weights.index import Index

@@ -11,9 +11,9 @@ import numpy as np
 
 from gradwire._coding.spared import Sparing
 from gradwire._core import TensorOutline
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import Bytes, RawTensor, raw_tensor, supported_dtype
 from gradwire._tensors.destination import Destination, has_plain_values, plain_values
+from gradwire._tensors.places import errors_name
 from gradwire._tensors.targets import Target, not_covered
 from gradwire._weights import adapt
 from gradwire._weights.statistics import is_statistic, stale_statistics

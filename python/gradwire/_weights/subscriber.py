@@ -15,7 +15,6 @@ from gradwire._coding.packed import Packed
 from gradwire._coding.spared import Exact, Sparing
 from gradwire._core import VersionFile
 from gradwire._storage.files import local_path, url_of
-from gradwire._storage.places import errors_name
 from gradwire._tensors.arrays import (
     Bytes,
     Framework,
@@ -27,6 +26,7 @@ from gradwire._tensors.arrays import (
 from gradwire._tensors.changes import prepare
 from gradwire._tensors.destination import Destination
 from gradwire._tensors.nested import STRUCTURE, unflatten
+from gradwire._tensors.places import errors_name
 from gradwire._weights.backends import open_store
 from gradwire._weights.index import Index
 from gradwire._weights.selection import Part, Placement, Rename, Selection, Slices

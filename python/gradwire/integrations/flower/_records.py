@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 import gradwire
 from gradwire import _core
-from gradwire._storage.places import errors_name
+from gradwire._tensors.places import errors_name
 from gradwire.dtypes import numpy_dtype, parse_dtype
 from gradwire.errors import ArgumentError, CorruptError, UnsupportedError
 
