@@ -87,6 +87,7 @@ def test_subscribers_of_a_folder_get_the_weights_and_unchanged_files_cost_little
     # The vocabulary's entropy is half its size.
     assert os.path.getsize("store/00000002.delta.gw") < len(VOCABULARY) / 4
     run("checkout", "store", 1, "-o", "back/")
+    os.chmod("1", 0o700)  # Some files are private, and so the version and its checkout are.
     assert snapshot(Path("back")) == snapshot(Path("1"))
     run("checkout", "store", 2, "-o", "back/", code=2)
     assert files_in("back") == files_in("1")

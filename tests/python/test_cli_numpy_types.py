@@ -62,6 +62,7 @@ def test_a_script_can_treat_a_complex_array_as_bytes(tmp_path, dtype, order, nam
 
 def test_a_lossy_method_leaves_complex_arrays_exact(tmp_path):
     arrays = {dtype: values(dtype) for dtype in ("<c8", ">c8", "f4")}
+    arrays["f4"] -= 4  # Without negative values, it could be an optimizer's second moment.
     np.savez(path := tmp_path / "a.npz", **arrays)
     run("compress", path, "--method=topk", warns="flat bytes")
     loaded = gradwire.load(f"{path}.gw")

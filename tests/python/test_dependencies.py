@@ -61,6 +61,9 @@ def test_headers_that_cannot_be_downloaded_are_named(tmp_path):
 def test_one_error_names_every_missing_package(tmp_path):
     offline = {"GRADWIRE_SYSTEM_PACKAGES": "OFF", "FETCHCONTENT_FULLY_DISCONNECTED": "ON"}
     error = configure(tmp_path, "include(GradwireDependencies)", GRADWIRE_CLI="ON", **offline)
-    assert "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libcli11-dev" in error
-    assert "dnf install fmt-devel xxhash-devel json-devel cli11-devel" in error
+    assert "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libzstd-dev" in error
+    assert "libzstd-dev libcli11-dev" in error
+        "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libzstd-dev libcli11" in error
+    )
+    assert "dnf install fmt-devel xxhash-devel json-devel libzstd-devel cli11-devel" in error
     assert "conda env create -f environment.yml" in error

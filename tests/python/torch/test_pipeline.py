@@ -344,7 +344,8 @@ def check_buffers(rank, world):
     (stage,) = run.module
     assert stage[-1].running_var.tolist() == [1 + rank % 2] * (ROWS // 2)
     run.step(0)
-    found = stage[-1].running_mean.tolist()
+    # PyTorch infers the shapes from uninitialized inputs, which can leave a NaN here.
+    found = stage[-1].running_mean.view(torch.int32).tolist()
     assert any(found)
     assert stage.own.tolist() == [rank] * 2
     dist.barrier()  # The failure must not reach a rank that is still in the first step.
