@@ -27,7 +27,7 @@ void expect_reduced(DType dtype, Bucket shape, unsigned world, ExchangeOptions o
                     std::uint64_t seed) {
   SCOPED_TRACE(formatted("{} n {} world {} order {} mean {} level {} coder {} piece {} seed {}",
                          dtype_name(dtype), shape.n, world, static_cast<int>(options.order),
-                         options.mean, options.compress.level,
+                         options.mean, int{options.compress.level},
                          static_cast<int>(options.compress.coder), shape.piece, seed));
   std::mt19937_64 random(seed);
   options.piece_elements = shape.piece;

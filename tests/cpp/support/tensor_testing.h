@@ -214,7 +214,7 @@ inline Bytes exact(std::span<const std::uint8_t> bytes) { return {bytes.begin(),
 
 inline std::string describe(const Owned& tensor, const CompressOptions& options) {
   return formatted("{} ({}) level {} coder {} tables {} zeros {} pairs {} checksum {} threads {}",
-                   dtype_name(tensor.dtype), joined(tensor.shape, ","), options.level,
+                   dtype_name(tensor.dtype), joined(tensor.shape, ","), int{options.level},
                    static_cast<int>(options.coder), static_cast<int>(options.tables),
                    static_cast<int>(options.zeros), options.pairs, options.checksum,
                    options.threads);
