@@ -63,7 +63,5 @@ def test_one_error_names_every_missing_package(tmp_path):
     error = configure(tmp_path, "include(GradwireDependencies)", GRADWIRE_CLI="ON", **offline)
     assert "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libzstd-dev" in error
     assert "libzstd-dev libcli11-dev" in error
-        "apt-get install libfmt-dev libxxhash-dev nlohmann-json3-dev libzstd-dev libcli11" in error
-    )
     assert "dnf install fmt-devel xxhash-devel json-devel libzstd-devel cli11-devel" in error
     assert "conda env create -f environment.yml" in error
