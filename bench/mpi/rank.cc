@@ -195,7 +195,7 @@ void run(const std::vector<std::string>& arguments) {
   Contenders contenders(count, matrices, rank, ranks);
   for (int round = 0; round < rounds; ++round) {
     for (const std::string& name : std::span(arguments).subspan(5)) {
-      rotate(name == "node" ? by_node : by_rank, matrices, round, expected);
+      rotate(name == "rank" ? by_rank : by_node, matrices, round, expected);
       rotate(values, matrices, round, data);
       MPI_Barrier(MPI_COMM_WORLD);
       const auto before = link_bytes();

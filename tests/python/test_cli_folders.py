@@ -71,6 +71,8 @@ def test_a_folder_comes_back_with_every_file_mode_and_time(way, linked):
         for i, path in enumerate(list(new.iterdir())):
             path.rename(f"in/blob{i}")
             path.symlink_to(f"../blob{i}")
+    if way == "chain":  # Some files are private, and so the version and its checkout are.
+        new.chmod(0o700)
     before = snapshot(Path("in"))
     assert snapshot(restore_folder(way, old, new, Path("out"))) == snapshot(new)
     assert snapshot(Path("in")) == before

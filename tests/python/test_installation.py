@@ -121,14 +121,14 @@ def test_a_c_program_links_with_the_flags_of_pkg_config(prefix, tmp_path):
 
 
 def test_a_static_program_reads_a_frame_that_needs_zstd(prefix, tmp_path):
-    mask = np.tril(np.ones((1024, 1024), np.float32))
-    frame = gradwire.compress(mask)
+    rows = np.tile(np.random.default_rng(0).random(256, np.float32), (1024, 1))
+    frame = gradwire.compress(rows)
     assert b"\x28\xb5\x2f\xfd" in frame  # zstd's magic number
     (tmp_path / "frame").write_bytes(frame)
     (tmp_path / "app.cc").write_text(READER)
     run("c++", "-std=c++20", "-static", "app.cc", *flags_of(prefix), "-o", "app", cwd=tmp_path)
     (tmp_path / "libzstd.so.1").touch()  # This hides the system's.
-    assert run(tmp_path / "app", cwd=tmp_path, env={"LD_LIBRARY_PATH": "."}) == str(mask.nbytes)
+    assert run(tmp_path / "app", cwd=tmp_path, env={"LD_LIBRARY_PATH": "."}) == str(rows.nbytes)
 
 
 def test_a_parent_project_installs_gradwire_only_if_it_asks(prefix, tmp_path):

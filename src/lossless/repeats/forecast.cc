@@ -26,7 +26,7 @@ std::size_t min_sampled_bytes(DType dtype) noexcept {
 /// pipelines. So with this share of copies it needs no sample.
 constexpr double kSureCopiedShare = 0.75;
 /// On dequantized weights that zstd does not shrink, samples promise up to a sixth.
-constexpr double kSureShare = 1.0 / 4;
+constexpr double kSurePromise = 1.0 / 4;
 /// A chunk must really save half of what a tensor needs to be kept, since chunks differ.
 constexpr double kConfirmedShare = 1.0 / 200;
 /// With fewer chunks, trying one of them takes about as long as trying all.
@@ -171,7 +171,7 @@ class Forecast {
     if (tensor_->count() < kMinChunksToConfirm || !best.has_short_matches) return true;
     const double usual_bytes = bytes_in(usual, best.chunk);
     const double promised = 1 - best.zstd_bytes / usual_bytes;
-    if (promised < kPromisedShare || promised >= kSureShare) return true;
+    if (promised < kPromisedShare || promised >= kSurePromise) return true;
     const std::size_t size =
         ZstdEncoder(options_.level).size_with_short_matches(tensor_->chunk(best.chunk));
     return static_cast<double>(size) <= (1 - kConfirmedShare) * usual_bytes;
