@@ -62,9 +62,11 @@ bool write_acl(const Rights& rights, int descriptor, const fs::path& path) {
   const posix_acl_xattr_header header = {htole32(POSIX_ACL_XATTR_VERSION)};
   std::string acl(reinterpret_cast<const char*>(&header), sizeof header);
   const auto add = [&](std::uint16_t tag, unsigned bits, std::uint32_t id = UINT32_MAX) {
-    const posix_acl_xattr_entry entry = {.e_tag = htole16(tag),
-                                         .e_perm = htole16(static_cast<std::uint16_t>(bits)),
-                                         .e_id = htole32(id)};
+    const posix_acl_xattr_entry entry = {
+        .e_tag = htole16(tag),
+        .e_perm = htole16(static_cast<std::uint16_t>(bits)),
+        .e_id = htole32(id),
+    };
     acl.append(reinterpret_cast<const char*>(&entry), sizeof entry);
   };
   // The kernel wants the entries in this order.

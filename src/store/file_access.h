@@ -16,9 +16,11 @@ struct Rights {
   std::optional<gid_t> group = std::nullopt;  ///< unset: the one that a new file gets
   mode_t mode = 0;                            ///< With an ACL, its group bits are the mask.
   unsigned group_bits = 0;                    ///< of the owning group, before the mask
+  // NOLINTBEGIN(readability-redundant-member-init): designated initializers may omit these
   std::map<uid_t, unsigned> users = {};
   std::map<gid_t, unsigned> groups = {};
   std::string nfs4_acl = {};
+  // NOLINTEND(readability-redundant-member-init)
 
   bool operator==(const Rights&) const = default;
   bool has_acl() const { return !users.empty() || !groups.empty(); }

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <fstream>
+#include <unistd.h>
 
 #include "store/system_calls.h"
 
@@ -67,8 +68,10 @@ bool Access::Source::narrow(Rights& output, unsigned bit) const {
 
 Access Access::of(int descriptor, const struct stat& status, const std::filesystem::path& path) {
   Access access;
-  access.sources_.push_back({.rights = staging::rights_of(descriptor, status, path),
-                             .needed = S_ISDIR(status.st_mode) ? kEnter : kRead});
+  access.sources_.push_back({
+      .rights = staging::rights_of(descriptor, status, path),
+      .needed = S_ISDIR(status.st_mode) ? kEnter : kRead,
+  });
   return access;
 }
 
@@ -106,7 +109,12 @@ std::optional<Rights> Access::for_new(std::optional<mode_t> mode) const {
       sources_, [](const Source& one) { return !one.is_enforced && !one.is_public(); });
   if (model == sources_.end()) model = sources_.begin();
   Rights rights = model == sources_.end() ? Rights() : model->rights;
-  rights.owner.reset();
+  // A store's owner must not lose it because another user, such as root, adds a version.
+  const auto admits_owner = [&](const Source& one) {
+    return one.is_public() || (rights.owner && one.admits_user(*rights.owner));
+  };
+  if (mode || rights.owner == ::geteuid() || !std::ranges::all_of(sources_, admits_owner))
+    rights.owner.reset();
   rights.set_mode(mode ? *mode : under_umask(0666U));
   // A folder that takes a file's ACL must let the readers enter. The mask limits that as before.
   if (rights.has_acl() && (rights.mask() & kEnter) != 0 && model->needed == kRead) {

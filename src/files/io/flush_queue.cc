@@ -28,10 +28,12 @@ void FlushQueue::drop(std::size_t first, std::size_t last) {
 
 void FlushQueue::add(OpenFile file, std::string temporary, std::string path,
                      std::function<void()> give_name) {
-  waiting_.push_back({.file = std::move(file),
-                      .temporary = std::move(temporary),
-                      .path = std::move(path),
-                      .give_name = std::move(give_name)});
+  waiting_.push_back({
+      .file = std::move(file),
+      .temporary = std::move(temporary),
+      .path = std::move(path),
+      .give_name = std::move(give_name),
+  });
 }
 
 bool FlushQueue::is_full() const {

@@ -49,7 +49,10 @@ SampleSize sample_size_for(std::size_t affordable, DType dtype) noexcept {
   if (!is_float(dtype) || element_size(dtype) > 2 || bytes < 2 * kMaxBytesOfHalves)
     return {.bytes = bytes, .runs = runs, .unseen_matches = 1};
   return {
-      .bytes = kMaxBytesOfHalves, .runs = runs * kMaxBytesOfHalves / bytes, .unseen_matches = 2};
+      .bytes = kMaxBytesOfHalves,
+      .runs = runs * kMaxBytesOfHalves / bytes,
+      .unseen_matches = 2,
+  };
 }
 
 /// These are the predictions for one chunk that has a hint.

@@ -38,6 +38,7 @@ int report_to_openssl(BIO* bio, TlsStream::Wire& wire, IoResult result, int dire
   wire.error = result.error;
   GRADWIRE_OPENSSL(BIO_clear_flags)(bio, BIO_FLAGS_RWS | BIO_FLAGS_SHOULD_RETRY);
   if (result.bytes > 0) return static_cast<int>(result.bytes);
+  // NOLINTNEXTLINE(bugprone-signed-bitwise): OpenSSL's flags are signed.
   if (result.error == 0) GRADWIRE_OPENSSL(BIO_set_flags)(bio, direction | BIO_FLAGS_SHOULD_RETRY);
   return -1;
 }
@@ -64,6 +65,7 @@ long control_wire(BIO* /*bio*/, int command, long /*number*/, void* /*pointer*/)
 const BIO_METHOD* wire_method() {
   static const BIO_METHOD* const method = [] {
     BIO_METHOD* const made = GRADWIRE_OPENSSL(BIO_meth_new)(
+        // NOLINTNEXTLINE(bugprone-signed-bitwise): OpenSSL's types are signed.
         GRADWIRE_OPENSSL(BIO_get_new_index)() | BIO_TYPE_SOURCE_SINK, "gradwire");
     if (made == nullptr) throw std::bad_alloc();
     GRADWIRE_OPENSSL(BIO_meth_set_read)(made, &read_wire);
