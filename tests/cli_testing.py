@@ -94,6 +94,13 @@ def snapshot(folder: Path) -> dict[str, tuple[bytes | None, int, int]]:
     return found
 
 
+def open_to_all(folder) -> None:
+    """safetensors saves private files, which would make a version and its checkout private."""
+    for path in Path(folder).rglob("*"):
+        if path.is_file():
+            path.chmod(path.stat().st_mode | 0o044)
+
+
 def restore_folder(way: str, old: Path, new: Path, scratch: Path) -> Path:
     """Send a folder through "compress", "delta" or "chain"; returns the restored folder."""
     packed, back = scratch / f"{way}-packed", scratch / f"{way}-back"

@@ -5,7 +5,7 @@ import os
 import signal
 from pathlib import Path
 
-import gradwire
+from gradwire import WeightSubscriber
 
 from file_faults.scenarios import INDEX, SERVER, fresh_output
 
@@ -18,7 +18,7 @@ def served():
     os.seteuid(SERVER)
     try:
         if (OUT / "manifest.json").exists():
-            subscriber = gradwire.WeightSubscriber(OUT)
+            subscriber = WeightSubscriber(OUT)
             return {name: x.tobytes() for name, x in subscriber.checkout().items()}
         paths = [*OUT.glob("[!.]*"), *OUT.glob("[!.]*/[!.]*")]
         files = {str(path.relative_to(OUT)): path for path in paths if path.is_file()}
@@ -81,7 +81,7 @@ class Sweep:
         assert code == 0, f"the retry fails: {said}"
         if self._is_store:  # The files of replaced versions may stay until the store is pruned.
             gradwire.WeightPublisher(OUT).prune(99)
-            assert not gradwire.WeightSubscriber(OUT).verify(), "the store is damaged"
+            assert not WeightSubscriber(OUT).verify(), "the store is damaged"
         assert (found := self._view()) == self._new, f"after the retry: {self._ages(found)}"
         assert self._listing() == self._names, f"the retry leaves {self._listing()}"
 

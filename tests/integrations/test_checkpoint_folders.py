@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 import transformers
-from cli_testing import info, restore_folder, run, snapshot
+from cli_testing import info, open_to_all, restore_folder, run, snapshot
 
 WAYS = ["compress", "delta", "chain"]
 
@@ -40,6 +40,8 @@ def train(folder, seed, resume=None):
 def test_training_resumes_bit_identically_from_a_restored_checkpoint(tmp_path):
     expected = train(tmp_path, 0)
     old, new = tmp_path / "checkpoint-1", tmp_path / "checkpoint-2"
+    open_to_all(old)
+    open_to_all(new)
     for way in WAYS:
         back = restore_folder(way, old, new, tmp_path)
         assert snapshot(back) == snapshot(new)
@@ -59,6 +61,7 @@ def test_a_sharded_model_in_the_layout_of_the_hub_cache_loads_again(tmp_path):
     for i, path in enumerate([*old.iterdir(), *new.iterdir()]):
         path.rename(cache / "blobs" / str(i))
         path.symlink_to(f"../../blobs/{i}")
+    open_to_all(cache)
     before = snapshot(cache)
     for way in WAYS:
         back = restore_folder(way, old, new, tmp_path)

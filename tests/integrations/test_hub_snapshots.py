@@ -12,7 +12,7 @@ import gradwire
 import pytest
 import torch
 import transformers
-from cli_testing import TOOL, run
+from cli_testing import TOOL, open_to_all, run
 from huggingface_hub import hf_hub_download, snapshot_download
 
 
@@ -67,6 +67,7 @@ def test_whisper_keeps_its_normalizer_and_its_languages():
     processor.feature_extractor.padding_value = 0.5
     processor.tokenizer.add_tokens(["<new>"])
     processor.save_pretrained("trained")
+    open_to_all("trained")
     run("delta", "--chain", "store", "trained")
     removed, named = check_out(model)
     assert removed == {"added_tokens.json", "special_tokens_map.json"}
@@ -87,6 +88,7 @@ def test_t5_keeps_the_vocabulary_that_converters_read():
     tokenizer = transformers.AutoTokenizer.from_pretrained("base")
     tokenizer.add_tokens(["<new>"])
     tokenizer.save_pretrained("trained")
+    open_to_all("trained")
     run("delta", "--chain", "store", "trained")
     assert check_out(model) == (set(), {"spiece.model"})
     assert files_in("fresh") == files_in("base")

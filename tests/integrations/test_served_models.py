@@ -19,7 +19,7 @@ import peft
 import pytest
 import torch
 import transformers
-from cli_testing import TOOL, snapshot
+from cli_testing import TOOL, open_to_all, snapshot
 from safetensors.torch import load_file, save_file
 from transformers.video_processing_utils import BaseVideoProcessor
 
@@ -168,7 +168,7 @@ def test_a_served_folder_loads_as_the_published_one(seed):
     for name in ("base", "trained"):
         save_folder(name, draw)
         if name == "trained" or draw.random() < 0.5:
-            subprocess.run([TOOL, "delta", "-q", "--chain", "store", name], check=True)
+            publish(name)
     Path("base/notes.txt").write_text("the user's own")
     expected, before = expected_over_base(), contents("base")
     for start in (None, "base"):
@@ -347,6 +347,7 @@ def completed_by_base(base: Path, trained: Path, modality: str) -> tuple[dict[st
 
 
 def publish(folder: str) -> None:
+    open_to_all(folder)
     subprocess.run([TOOL, "delta", "-q", "--chain", "store", folder], check=True)
 
 
