@@ -5,7 +5,7 @@ import os
 import signal
 from pathlib import Path
 
-from gradwire import WeightSubscriber
+from gradwire import WeightPublisher, WeightSubscriber
 
 from file_faults.scenarios import INDEX, SERVER, fresh_output
 
@@ -80,7 +80,7 @@ class Sweep:
         code, said = self._run([], user=1003, host="second")
         assert code == 0, f"the retry fails: {said}"
         if self._is_store:  # The files of replaced versions may stay until the store is pruned.
-            gradwire.WeightPublisher(OUT).prune(99)
+            WeightPublisher(OUT).prune(99)
             assert not WeightSubscriber(OUT).verify(), "the store is damaged"
         assert (found := self._view()) == self._new, f"after the retry: {self._ages(found)}"
         assert self._listing() == self._names, f"the retry leaves {self._listing()}"
