@@ -1,8 +1,14 @@
-"""The scripts for frameworks in the manual of 0.17.0 run unchanged on today's code."""
+"""The scripts for frameworks in the manual of 0.17.0 run unchanged on today's code.
+
+`make test-integrations` and `make test-federated` each run their part.
+"""
+
+import os
+import sys
 
 import pytest
 from compatibility import manual
-from pages import ROOT
+from pages import ROOT, run
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the frameworks' imports
 
@@ -36,3 +42,20 @@ print(max(totals, key=lambda stats: stats.sent_bytes).size_fraction)
 def test_a_script_for_trainers_sends_fewer_bytes(name, tmp_path):
     for text in manual.run_on_ranks(manual.unpack(tmp_path), SCRIPTS[name], 2, tmp_path):
         assert 0 < float(text.split()[-1]) < 1
+
+
+@pytest.mark.timeout(400)
+def test_the_federated_example_of_flower_trains(tmp_path):
+    # On a busy machine, the log that `flwr run` streams may lack its last lines.
+    log = tmp_path / "all.log"
+    handler = f"logging.getLogger('flwr').addHandler(logging.FileHandler({str(log)!r}))"
+    (tmp_path / "sitecustomize.py").write_text(f"import logging\n{handler}")
+    script = manual.unpack(tmp_path) / "examples/flower/run.py"
+    run([sys.executable, script, "--rounds=1"], env=os.environ | {"PYTHONPATH": str(tmp_path)})
+    assert "Received 2 results and 0 failures" in log.read_text()
+
+
+@pytest.mark.timeout(400)
+def test_the_federated_example_of_torchft_trains(tmp_path):
+    script = manual.unpack(tmp_path) / "examples/torchft_replicas.py"
+    assert "quorum of 2" in run([sys.executable, script]).rsplit("starting replica 0", 1)[1]

@@ -1,6 +1,6 @@
 """The released checkpoints of gradwire.integrations resume.
 
-It needs the frameworks, so `make test-integrations` and `make test-federated` each run their part.
+It needs the frameworks, so `make test-integrations` runs it.
 """
 
 import pytest
