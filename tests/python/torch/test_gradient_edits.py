@@ -248,4 +248,5 @@ def test_rounding_underflow_and_overflow_are_not_taken_for_an_edit(dtype):
             ranks.append(watch.numbers())
             for parameter in parameters:
                 parameter.grad = None
-        assert watch.conflicts([max(column) for column in zip(*ranks, strict=True)]) == []
+        joined = [max(column) for column in zip(*ranks, strict=True)]
+        assert watch.conflicts(joined, pytest.fail) == []

@@ -105,10 +105,8 @@ def check_fractions(rank, world, front_end, specs):
         assert stats.size_fraction == stats.sent_bytes / (2 + STEPS) / ALL_REDUCE_BYTES, spec
         if stats.groups:
             assert sum(g.original_bytes for g in stats.groups.values()) == stats.original_bytes
-        # The sockets also carry the barrier and the messages that end a step. ShardedOptimizer's
-        # also has two numbers of 8 bytes for each of the two parameters, which bound its edits.
-        bounds = 2 * 2 * 8 * (WORLD - 1) * (front_end == "sharded_optimizer")
-        assert 0 <= counted - sent - bounds < 2000, (spec, counted, sent)
+        # The sockets also carry the barrier and the messages that end a step.
+        assert 0 <= counted - sent < 2000, (spec, counted, sent)
 
 
 @pytest.mark.slow

@@ -37,6 +37,9 @@ class EditWatch:
         self._before: dict[int, torch.Tensor] = {}  # readings, by the number of the parameter
         self._versions: dict[int, int] = {}  # of the gradients, at the end of their pass
         self._has_idle_edit = self._has_warned = False
+        self._bounds = np.zeros(
+            (2, 0), np.int64
+        )  # of each factor: the least, and minus the largest
         self._accumulated: set[int] = set()  # in the running backward pass
         self._pass: int | None = None  # whose end is awaited
         self._unhook: list[Callable[[], object]] = []
@@ -70,7 +73,7 @@ class EditWatch:
         self._note_versions(self._before)
 
     def numbers(self) -> list[int]:
-        """Return what ``conflicts`` needs the maximum over all ranks of."""
+        """Return two numbers, whose maximum over all ranks ``conflicts`` needs."""
         bounds = np.tile([[0.0], [np.inf]], len(self._parameters))
         if now := self._read(self._before):
             rows = _on_host([*(self._before[k] for k in now), *now.values()])
@@ -79,13 +82,21 @@ class EditWatch:
             bounds[:, list(now)] = _factor_bounds(before, after, types)
             if after.any() and np.array_equal(before, after):
                 self._has_idle_edit |= all(self._version(k) > self._versions[k] for k in now)
-        least, most = bounds.view(np.int64)  # which keeps the order of nonnegative floats
-        return [*least.tolist(), *(-most).tolist()]
+        # As integers, nonnegative floats keep their order.
+        self._bounds = bounds.view(np.int64) * np.array([[1], [-1]])
+        return [int(row.max(initial=np.iinfo(np.int64).min + 1)) for row in self._bounds]
 
-    def conflicts(self, joined: Sequence[int]) -> list[int]:
-        """Return the parameters whose gradients no single factor explains, alike on all ranks."""
-        count = len(self._parameters)
-        return [k for k in range(count) if joined[k] > -joined[count + k]]
+    def conflicts(
+        self, joined: Sequence[int], maximum: Callable[[list[int]], list[int]]
+    ) -> list[int]:
+        """Return the parameters whose gradients no single factor explains, alike on all ranks.
+
+        maximum: over all ranks. It is called only if the gradients have no factor in common.
+        """
+        if joined[0] <= -joined[1]:
+            return []
+        least, minus_most = np.reshape(maximum(self._bounds.ravel().tolist()), (2, -1))
+        return [int(k) for k in np.flatnonzero(least > -minus_most)]
 
     def warn_of_idle_clipping(self) -> None:
         """Clipping that has not yet acted multiplies by 1, and would fail only hours later."""

@@ -6,7 +6,7 @@ import io
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -110,8 +110,8 @@ class Reducer:
             is_reduced = self._overlap.is_idle() and self._clipped is not None
             is_due = not is_reduced or self._clipped != self._checksums()
             used = [one.parameter.grad is not None for one in self._owned]
-            numbers = [*self.edits.numbers(), *used, *self._overlap.numbers()]
-            return self._session.maximum([*digests, is_due, *numbers])
+            early = self._overlap.numbers() if self.lossy is None else []
+            return self._session.maximum([*digests, is_due, *self.edits.numbers(), *used, *early])
 
         largest, least, *joined = self._session.call(lines[0], combine)
         if largest != -least:
@@ -126,10 +126,9 @@ class Reducer:
         loss_scale: None without a GradScaler, and 1.0 after its ``unscale_``.
         """
         self._session.call(lines[0], lambda _: self._follow_parameters())
-        is_due, *joined = self.agree(lines)
-        self._check_edits(self.edits.conflicts(joined))
+        is_due, least, minus_most, *joined = self.agree(lines)
+        self._check_edits(self.edits.conflicts([least, minus_most], self._maximum))
         self.edits.warn_of_idle_clipping()
-        del joined[: 2 * len(self._owned)]
         if is_due and self.lossy is not None and self._clipped is not None:
             self.lossy.lossy.discard(o.name for o in self._owned if o.run.grad is not None)
         if is_due:
@@ -141,17 +140,17 @@ class Reducer:
             self.discard()
             raise ArgumentError("a gradient is not finite, so nothing was done")
 
+    def _maximum(self, numbers: Iterable[int]) -> list[int]:
+        session = self._session
+        return session.call("comparing gradients", lambda _: session.maximum(list(numbers)))
+
     def _check_edits(self, conflicts: list[int]) -> None:
         """Raise unless these gradients are the same on all ranks, as DDP around the model has them.
 
         They are then their own mean, and any edit is right.
         """
-
-        def compare(_: Any) -> list[int]:
-            digests = (_digest(self._owned[k].parameter.grad) for k in conflicts)
-            return self._session.maximum([number for one in digests for number in one])
-
-        joined = self._session.call("comparing gradients", compare) if conflicts else []
+        digests = (x for k in conflicts for x in _digest(self._owned[k].parameter.grad))
+        joined = self._maximum(digests) if conflicts else []
         for k, largest, least in zip(conflicts, joined[::2], joined[1::2], strict=True):
             if largest != -least:
                 raise ArgumentError(
