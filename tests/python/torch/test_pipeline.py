@@ -336,6 +336,10 @@ def normalized(module):
     module.append(nn.BatchNorm1d(ROWS // 2))
     module.register_buffer("own", torch.full([2], dist.get_rank()), persistent=False)
     module[-1].running_var.fill_(1 + dist.get_rank())
+    module.register_buffer("column", torch.ones(1, 4, dtype=torch.complex64)[:, 0].conj())
+    module.register_buffer("sparse", torch.eye(2).to_sparse())
+    module.register_buffer("flags", torch.full([3], dist.get_rank() < 2))
+    module.register_buffer("strided", torch.arange(6.0).view(2, 3).t() + dist.get_rank())
     return module
 
 
@@ -343,6 +347,8 @@ def check_buffers(rank, world):
     run = Run(new_groups(backend="gloo"), wrap=normalized).attach()
     (stage,) = run.module
     assert stage[-1].running_var.tolist() == [1 + rank % 2] * (ROWS // 2)
+    assert stage.flags.all()
+    assert torch.equal(stage.strided, torch.arange(6.0).view(2, 3).t() + rank % 2)
     run.step(0)
     # PyTorch infers the shapes from uninitialized inputs, which can leave a NaN here.
     found = stage[-1].running_mean.view(torch.int32).tolist()

@@ -10,31 +10,35 @@ import torch.distributed as dist
 from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch._frontends.pipeline.plan import local
-from gradwire.torch._session.user_group import as_bytes
+from gradwire.torch._lossy.facts import fingerprint
+from gradwire.torch._session.user_group import UserGroup, as_bytes
 
 
 def broadcast_buffers(buffers: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -> None:
-    """Send those that differ, so that constant ones cost nothing. Raises ArgumentError."""
+    """Send those that differ, so that constant ones cost little. Raises ArgumentError."""
     if not buffers:
         return
-    copies = {name: local(buffer).contiguous() for name, buffer in buffers.items()}
-    own = {
-        name: (f"{tuple(values.shape)} in {values.dtype}", _digest(values))
-        for name, values in copies.items()
-    }
-    replicas = [own] * group.size()
-    dist.all_gather_object(replicas, own, group)
-    for name in sorted({name for replica in replicas for name in replica}):
-        found = {replica.get(name, ("missing", "")) for replica in replicas}
-        if len(shapes := sorted({shape for shape, _ in found})) > 1:
-            raise ArgumentError(
-                f"replicas differ in buffer {name!r}: {' and '.join(shapes)}. Register a replica's "
-                "own state with persistent=False"
-            )
-        if len(found) > 1:
-            dist.broadcast(as_bytes(copies[name]), group=group, group_src=0)
-            local(buffers[name]).copy_(copies[name])
+    tensors = {name: local(buffers[name]) for name in sorted(buffers)}
+    replicas = UserGroup(group)
+    lines = [f"{name!r} of shape {tuple(x.shape)} in {x.dtype}" for name, x in tensors.items()]
+    filled = [x for x in tensors.values() if x.numel() and x.layout == torch.strided]
+    digests = [fingerprint(_core.hash_text(_bytes_of(x).numpy())) for x in filled]
+    joined = replicas.maximum([*fingerprint("\n".join(lines)), *fingerprint(str(digests))])
+    if joined[0] != -joined[1]:
+        raise ArgumentError(
+            f"replicas differ in buffers: {replicas.compare(lines)}. Register a replica's own "
+            "state with persistent=False"
+        )
+    if joined[2] == -joined[3]:
+        return
+    joined = replicas.maximum([number for digest in digests for number in digest])
+    unequal = [x for k, x in enumerate(filled) if joined[2 * k] != -joined[2 * k + 1]]
+    packed = torch.cat([_bytes_of(x) for x in unequal])
+    replicas.broadcast(packed)
+    for x, part in zip(unequal, packed.split([x.nbytes for x in unequal]), strict=True):
+        x.copy_(part.clone().view(x.dtype).view(x.shape))  # The copy is aligned.
 
 
-def _digest(values: torch.Tensor) -> str:
-    return _core.hash_text(as_bytes(values).numpy()) if values.numel() else ""
+def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    """A copy, since a buffer can be any view."""
+    return as_bytes(tensor.new_empty(tensor.shape).copy_(tensor))
