@@ -13,7 +13,7 @@ namespace fs = std::filesystem;
 Destination FolderStore::destination(const std::string& name) const {
   Destination to{.path = path(name), .overwrite = true};
   to.access = sources_;
-  to.access &= Access::of(folder() / versioning::kManifestName);
+  to.access &= Access::of_store(folder() / versioning::kManifestName);
   return to;
 }
 
@@ -26,7 +26,7 @@ void FolderStore::open() {
 Fetch FolderStore::fetcher() {
   return [this](const std::string& name) {
     const auto input = std::make_shared<const InputBytes>(path(name));
-    return SharedBytes{.bytes = input->bytes(), .owner = input};
+    return SharedBytes{.bytes = input->bytes(), .owner = input, .is_mapped = true};
   };
 }
 

@@ -37,6 +37,10 @@ void bind_staging(nb::module_& module) {
            [](files::Access& access, const std::filesystem::path& source) {
              access &= files::Access::of(source);
            })
+      .def("limit_to_store",
+           [](files::Access& access, const std::filesystem::path& manifest) {
+             access &= files::Access::of_store(manifest);
+           })
       .def("is_public", &files::Access::is_public)
       .def("give", &files::Access::give, nb::arg("descriptor"), nb::arg("path"));
   nb::class_<StagedFiles>(module, "StagedFiles")

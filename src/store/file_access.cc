@@ -3,6 +3,7 @@
 #include <cerrno>
 #include <cstring>
 #include <fcntl.h>
+#include <fstream>
 
 #ifdef __linux__
 #include <endian.h>
@@ -28,6 +29,7 @@ bool is_granted(ssize_t result, const fs::path& path) {
 
 #ifdef __linux__
 constexpr const char* kPosixAcl = "system.posix_acl_access";
+constexpr const char* kDefaultAcl = "system.posix_acl_default";
 constexpr const char* kNfs4Acl = "system.nfs4_acl";
 
 /// Without a descriptor, it reads that of `path`.
@@ -42,19 +44,36 @@ std::string extended_attribute(int descriptor, const fs::path& path, const char*
   return value.substr(0, is_granted(size, path) ? size : 0);
 }
 
-void read_acl(int descriptor, const fs::path& path, Rights& rights) {
-  const std::string acl = extended_attribute(descriptor, path, kPosixAcl);
-  if (acl.empty()) rights.nfs4_acl = extended_attribute(descriptor, path, kNfs4Acl);
+/// Calls visit(tag, bits, id) for each entry.
+template <typename Visit>
+void visit_acl(const std::string& acl, const Visit& visit) {
   posix_acl_xattr_entry entry = {};
   for (std::size_t at = sizeof(posix_acl_xattr_header); at + sizeof entry <= acl.size();
        at += sizeof entry) {
     std::memcpy(&entry, &acl[at], sizeof entry);
-    const unsigned tag = le16toh(entry.e_tag);
-    const unsigned bits = le16toh(entry.e_perm);
-    if (tag == ACL_GROUP_OBJ) rights.group_bits = bits;
-    if (tag == ACL_USER) rights.users[le32toh(entry.e_id)] = bits;
-    if (tag == ACL_GROUP) rights.groups[le32toh(entry.e_id)] = bits;
+    visit(le16toh(entry.e_tag), le16toh(entry.e_perm), le32toh(entry.e_id));
   }
+}
+
+void read_acl(int descriptor, const fs::path& path, Rights& rights) {
+  const std::string acl = extended_attribute(descriptor, path, kPosixAcl);
+  if (acl.empty()) rights.nfs4_acl = extended_attribute(descriptor, path, kNfs4Acl);
+  visit_acl(acl, [&](unsigned tag, unsigned bits, std::uint32_t id) {
+    if (tag == ACL_GROUP_OBJ) rights.group_bits = bits;
+    if (tag == ACL_USER) rights.users[id] = bits;
+    if (tag == ACL_GROUP) rights.groups[id] = bits;
+  });
+}
+
+std::optional<mode_t> mode_of_default_acl(const fs::path& folder) {
+  if (::getxattr(folder.c_str(), kDefaultAcl, nullptr, 0) <= 0) return std::nullopt;
+  mode_t mode = 0;
+  visit_acl(extended_attribute(-1, folder, kDefaultAcl), [&](unsigned tag, unsigned bits, auto) {
+    if (tag == ACL_USER_OBJ) mode |= bits << 6U;
+    if (tag == ACL_GROUP_OBJ || tag == ACL_MASK) mode = (mode & ~070U) | (bits << 3U);
+    if (tag == ACL_OTHER) mode |= bits;
+  });
+  return mode;
 }
 
 /// An ACL without named entries removes the one that a file has inherited from its folder.
@@ -85,6 +104,7 @@ void write_nfs4_acl(const std::string& acl, int descriptor, const fs::path& path
 }
 #else
 void read_acl(int, const fs::path&, Rights&) {}
+std::optional<mode_t> mode_of_default_acl(const fs::path&) { return std::nullopt; }
 bool write_acl(const Rights&, int, const fs::path&) { return false; }
 void write_nfs4_acl(const std::string&, int, const fs::path&) {}
 #endif
@@ -155,6 +175,20 @@ Rights rights_of(int descriptor, const struct stat& status, const fs::path& path
 std::optional<Rights> rights_of(const fs::path& path) {
   const std::optional<struct stat> status = status_of(path);
   return status ? std::optional(rights_of(-1, *status, path)) : std::nullopt;
+}
+
+// umask() can read the mask only by changing it, for all threads. Where the kernel does not tell
+// it, the result errs on the private side.
+mode_t mode_of_new(const fs::path& path, mode_t mode) {
+  if (const auto allowed = mode_of_default_acl(fs::absolute(path).parent_path()))
+    return mode & *allowed;
+  constexpr std::string_view kField = "Umask:";
+  std::ifstream status("/proc/self/status");
+  for (std::string line; std::getline(status, line);) {
+    if (line.starts_with(kField))
+      return mode & ~static_cast<mode_t>(std::stoul(line.substr(kField.size()), nullptr, 8));
+  }
+  return mode & 0700U;
 }
 
 bool give_rights(Rights rights, int descriptor, const fs::path& path) {

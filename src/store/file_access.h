@@ -37,6 +37,10 @@ std::optional<Rights> rights_of(const std::filesystem::path& path);
 /// `path` is for errors.
 Rights rights_of(int descriptor, const struct stat& status, const std::filesystem::path& path);
 
+/// What is left of `mode` for a new file or folder: its folder's default ACL decides, or else the
+/// umask.
+mode_t mode_of_new(const std::filesystem::path& path, mode_t mode);
+
 /// Gives them to a new private file or folder, which at no moment is open to anyone else. If an
 /// owner is set, ACL entries stand in for an owner or group that cannot be given. Returns false if
 /// someone may be left without the right to read. `path` is for errors.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import struct
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from weight_versions import VERSIONS, publish_all, tiny
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fewer users may read it")
 
-TEAM = 2001
+USER, TEAM = 1001, 2001
 
 
 @pytest.fixture(autouse=True)
@@ -77,6 +78,22 @@ def test_the_umask_applies_to_what_is_made_from_a_file_of_a_group(umask, expecte
         assert stat.S_IMODE(os.stat(name).st_mode) == expected, name
 
 
+def test_a_default_acl_takes_the_place_of_the_umask() -> None:
+    entries = [(1, 7, -1), (2, 5, USER), (4, 0, -1), (16, 5, -1), (32, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    for folder in ("store", "served"):
+        os.mkdir(folder)
+        for kind in ("access", "default"):
+            os.setxattr(folder, f"system.posix_acl_{kind}", acl)
+    os.umask(0o077)
+    run("delta", "--chain", "store", "old/model.safetensors")
+    publish_all("store", VERSIONS[1:2], first=1)
+    run("checkout", "store", "-o", "served/w.safetensors")
+    for path in (Path("served/w.safetensors"), *Path("store").glob("[0m]*")):
+        assert stat.S_IMODE(path.stat().st_mode) == 0o640, path
+        assert struct.pack("<HHi", 2, 5, USER) in os.getxattr(path, "system.posix_acl_access")
+
+
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root to give a file to any group")
 def test_the_group_of_a_source_passes_through_a_store() -> None:
     os.chown("new/model.safetensors", -1, TEAM)
@@ -86,6 +103,19 @@ def test_the_group_of_a_source_passes_through_a_store() -> None:
     run("checkout", "store", "-o", "w.safetensors")
     for path in (Path("w.safetensors"), *Path("store").iterdir()):
         assert (path.stat().st_gid, stat.S_IMODE(path.stat().st_mode)) == (TEAM, 0o640), path
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root to give a file to any user")
+def test_the_owner_of_a_private_store_gets_its_new_files_but_no_other_output() -> None:
+    close("old/model.safetensors")
+    run("delta", "--chain", "store", "old/model.safetensors")
+    for path in Path("store").iterdir():
+        os.chown(path, USER, -1)
+    run("delta", "--chain", "store", "new/model.safetensors")
+    publish_all("store", VERSIONS[2:3], first=2)
+    assert {path.stat().st_uid for path in Path("store").glob("[0m]*")} == {USER}
+    run("checkout", "store", "-o", "w.safetensors")
+    assert os.stat("w.safetensors").st_uid == 0
 
 
 @pytest.mark.parametrize("writer", ["command", "python"])

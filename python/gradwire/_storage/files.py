@@ -55,15 +55,23 @@ def temporary_name(name: str) -> str:
 
 
 def write_atomically(
-    path: Path, data: bytes | memoryview, sources: Iterable[Path], *, may_overwrite: bool = False
+    path: Path,
+    data: bytes | memoryview,
+    sources: Iterable[Path],
+    *,
+    manifest: Path | None = None,
+    may_overwrite: bool = False,
 ) -> None:
     """Replace a file by one that only those may read who may read all ``sources``.
 
+    manifest: of the store that the file belongs to.
     may_overwrite: on a mount without rename, write over an existing file rather than fail.
     """
     files, access = _core.StagedFiles(""), _core.Access()
     with errors_name(path), contextlib.ExitStack() as stack:
         stack.callback(files.discard)
+        if manifest is not None:
+            access.limit_to_store(manifest)
         for source in sources:
             access.limit(source)
         # Locks may be local to each machine, so machines that save one file use different names.

@@ -56,8 +56,8 @@ class FolderStore(Store):
     def write(self, name: str, data: bytes | memoryview) -> None:
         with file_errors(self._path):
             self._path.mkdir(parents=True, exist_ok=True)
-        sources = [self._path / x for x in ("manifest.json", *self.sources)]
-        write_atomically(self._path / name, data, sources)
+        sources = [self._path / x for x in self.sources]
+        write_atomically(self._path / name, data, sources, manifest=self._path / "manifest.json")
 
     def remove(self, name: str) -> None:
         with file_errors(self._path / name):

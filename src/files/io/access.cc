@@ -1,8 +1,6 @@
 #include "files/io/access.h"
 
 #include <algorithm>
-#include <fstream>
-#include <unistd.h>
 
 #include "store/system_calls.h"
 
@@ -12,17 +10,6 @@ namespace {
 constexpr unsigned kRead = 4, kEnter = 1;
 
 }  // namespace
-
-// umask() can read the mask only by changing it, for all threads.
-mode_t under_umask(mode_t mode) {
-  constexpr std::string_view kField = "Umask:";
-  std::ifstream status("/proc/self/status");
-  for (std::string line; std::getline(status, line);) {
-    if (line.starts_with(kField))
-      return mode & ~static_cast<mode_t>(std::stoul(line.substr(kField.size()), nullptr, 8));
-  }
-  return mode & 0700U;
-}
 
 // Who belongs to a group is unknown, so an entry for a user counts against every group.
 bool Access::Source::admits_group(std::optional<gid_t> group) const {
@@ -80,7 +67,14 @@ Access Access::of(const std::filesystem::path& path) {
   return status ? of(-1, *status, path) : Access();
 }
 
+Access Access::of_store(const std::filesystem::path& manifest) {
+  Access access = of(manifest);
+  if (!access.sources_.empty()) access.store_owner_ = access.sources_.front().rights.owner;
+  return access;
+}
+
 Access& Access::operator&=(const Access& other) {
+  if (other.store_owner_) store_owner_ = other.store_owner_;
   for (const Source& source : other.sources_) {
     if (std::ranges::count(sources_, source) == 0) sources_.push_back(source);
   }
@@ -103,19 +97,19 @@ Access Access::beyond(const std::filesystem::path& folder) const {
   return rest;
 }
 
-std::optional<Rights> Access::for_new(std::optional<mode_t> mode) const {
+std::optional<Rights> Access::for_new(const std::filesystem::path& path,
+                                      std::optional<mode_t> mode) const {
   if (!mode && is_public()) return std::nullopt;
   auto model = std::ranges::find_if(
       sources_, [](const Source& one) { return !one.is_enforced && !one.is_public(); });
   if (model == sources_.end()) model = sources_.begin();
   Rights rights = model == sources_.end() ? Rights() : model->rights;
-  // A store's owner must not lose it because another user, such as root, adds a version.
+  rights.owner = store_owner_;
   const auto admits_owner = [&](const Source& one) {
     return one.is_public() || (rights.owner && one.admits_user(*rights.owner));
   };
-  if (mode || rights.owner == ::geteuid() || !std::ranges::all_of(sources_, admits_owner))
-    rights.owner.reset();
-  rights.set_mode(mode ? *mode : under_umask(0666U));
+  if (!std::ranges::all_of(sources_, admits_owner)) rights.owner.reset();
+  rights.set_mode(mode ? *mode : staging::mode_of_new(path, 0666U));
   // A folder that takes a file's ACL must let the readers enter. The mask limits that as before.
   if (rights.has_acl() && (rights.mask() & kEnter) != 0 && model->needed == kRead) {
     const auto admit = [](unsigned& bits) { bits |= (bits & kRead) != 0 ? kEnter : 0; };
@@ -139,7 +133,7 @@ bool Access::narrow(Rights& rights) const {
 bool Access::give(int descriptor, const std::filesystem::path& path) const {
   std::optional<Rights> rights = staging::rights_of(path);
   if (rights) narrow(*rights);
-  if (!rights) rights = for_new(std::nullopt);
+  if (!rights) rights = for_new(path, std::nullopt);
   return !rights || staging::give_rights(*rights, descriptor, path);
 }
 

@@ -11,9 +11,6 @@ namespace gradwire::files {
 
 using staging::Rights;
 
-/// Takes the bits of the process's umask from a mode.
-mode_t under_umask(mode_t mode);
-
 /// The people who may read every one of some files, and enter every one of some folders. Without
 /// any, that is everyone. The owner of an output is always among them.
 class Access {
@@ -21,6 +18,9 @@ class Access {
   /// A missing path sets no limit. Both throw filesystem_error.
   static Access of(const std::filesystem::path& path);
   static Access of(int descriptor, const struct stat& status, const std::filesystem::path& path);
+  /// For a store's new files. They go to the manifest's owner if all sources admit that user, who
+  /// must not lose the store because another one, such as root, adds a version.
+  static Access of_store(const std::filesystem::path& manifest);
 
   Access& operator&=(const Access& other);
   bool is_public() const;
@@ -29,7 +29,8 @@ class Access {
 
   /// The rights of a new file, or of a folder, for which `mode` must be set. They have the group
   /// and the ACL of a source. Returns nothing if the umask may decide.
-  std::optional<Rights> for_new(std::optional<mode_t> mode) const;
+  std::optional<Rights> for_new(const std::filesystem::path& path,
+                                std::optional<mode_t> mode) const;
   /// Takes all rights from everyone else. Returns whether anyone had the right to read.
   bool narrow(Rights& rights) const;
   /// Gives a new private file the rights for replacing `path`. Returns as staging::give_rights().
@@ -49,6 +50,7 @@ class Access {
   };
 
   std::vector<Source> sources_;
+  std::optional<uid_t> store_owner_;
 };
 
 }  // namespace gradwire::files

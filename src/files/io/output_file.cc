@@ -125,7 +125,7 @@ void OutputFile::choose_rights(const Destination& destination, bool exists) try 
   const std::string like = exists ? path_ : destination.access_like.value_or("");
   if (!like.empty()) rights_ = staging::rights_of(like);
   if (!rights_) {
-    rights_ = access.for_new(attributes_ ? std::optional(attributes_->mode) : std::nullopt);
+    rights_ = access.for_new(path_, attributes_ ? std::optional(attributes_->mode) : std::nullopt);
     return;
   }
   const mode_t old = rights_->mode & 0777U;

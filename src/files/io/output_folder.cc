@@ -71,8 +71,9 @@ void OutputFolder::adopt(const std::filesystem::path& relative, const std::strin
   const auto known = folders_.find(relative);
   const Access& access = limits_[relative];
   if (known == folders_.end() && access.is_public()) return;
-  const mode_t mode = known == folders_.end() ? under_umask(0777U) : known->second.mode;
-  Rights rights = access.for_new(mode).value_or(Rights());
+  const mode_t mode =
+      known == folders_.end() ? staging::mode_of_new(path, 0777U) : known->second.mode;
+  Rights rights = access.for_new(path, mode).value_or(Rights());
   if (known != folders_.end()) created_.emplace_back(path, known->second);
   rights.set_mode(rights.mode | 0700U);
   const staging::OpenFile folder(staging::open_without_link(path + "/.", O_RDONLY | O_DIRECTORY));

@@ -19,6 +19,7 @@ struct SharedBytes {
   ByteSpan bytes;
   std::shared_ptr<const void> owner;
   bool is_private = false;  ///< Nobody else reads this memory, so parts of it may be freed early.
+  bool is_mapped = false;   ///< It takes memory only while it is read.
   bool is_trusted = false;  ///< It has never left this process, so its hash need not be checked.
 };
 
