@@ -1,8 +1,11 @@
 // Tensors given a reference.
+#include <bit>
 #include <utility>
 
 #include "bindings.h"
+#include "delta/changed_positions.h"
 #include "gradwire/delta.h"
+#include "gradwire/error.h"
 
 namespace gradwire::python {
 namespace {
@@ -41,9 +44,24 @@ void apply_to_tensor(const InputBytes& frame, const OutputBytes& elements, std::
   apply_delta(span_of(frame), span_of(elements), decompress_options(max_output, threads));
 }
 
+template <typename Index>
+std::optional<std::size_t> changed_positions(
+    const InputBytes& now, const InputBytes& before, std::size_t width,
+    const nb::ndarray<Index, nb::ndim<1>, nb::c_contig, nb::device::cpu>& positions) {
+  if (now.size() != before.size() || width > 8 || !std::has_single_bit(width))
+    throw Error(ErrorKind::invalid_argument, "the tensors cannot be compared");
+  const nb::gil_scoped_release released;
+  return delta::changed_positions(span_of(now), span_of(before), width,
+                                  std::span(positions.data(), positions.size()));
+}
+
 }  // namespace
 
 void bind_deltas(nb::module_& module) {
+  module.def("changed_positions", &changed_positions<std::int32_t>, "now"_a.noconvert(),
+             "before"_a.noconvert(), "width"_a, "positions"_a.noconvert());
+  module.def("changed_positions", &changed_positions<std::int64_t>, "now"_a.noconvert(),
+             "before"_a.noconvert(), "width"_a, "positions"_a.noconvert());
   module.def("compress_delta", &compress_with_reference, "data"_a.noconvert(), "dtype"_a, "shape"_a,
              "reference"_a.noconvert(), "options"_a, "error"_a);
   module.def("delta_error", &delta_error, "method"_a);

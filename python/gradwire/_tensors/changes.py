@@ -15,13 +15,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gradwire import _core
 from gradwire._coding.packed import Packed
 from gradwire._tensors.arrays import Bytes
 from gradwire._tensors.targets import Target, shared_values
 from gradwire.errors import GradwireError
 
 _FEW = 8  # one in so many elements: positions and values are then less than all values
-_BLOCK_ELEMENTS = 1 << 18
 
 
 @dataclass(frozen=True)
@@ -87,23 +87,18 @@ def written(changes: list[Change]) -> Iterator[None]:
         raise
 
 
+def changed_positions(new: Bytes, old: Bytes, width: int, most: int) -> NDArray[Any] | None:
+    """The elements of ``width`` bytes whose bits differ; None if they are more than ``most``."""
+    positions = np.empty(most, np.int32 if new.size // width < 2**31 else np.int64)
+    count = _core.changed_positions(new, old, width, positions)
+    return None if count is None else positions[:count].copy()
+
+
 def _change(name: str, target: Target, new: Bytes | None) -> Change | None:
     if new is None:
         return None
-    values, old = target.elements(new), target.elements(target.read())
-    starts = range(0, values.size, _BLOCK_ELEMENTS)
-
-    def differs(at: int) -> Any:
-        return values[at : at + _BLOCK_ELEMENTS] != old[at : at + _BLOCK_ELEMENTS]
-
-    # Counted first: the positions of a tensor that changed throughout take four times its size.
-    count = 0
-    for at in starts:
-        count += int(np.count_nonzero(differs(at)))
-        if count * _FEW > values.size:
-            return Change(name, target, None, Packed(new, target.dtype))
-    if count == 0:
-        return None
-    fits = np.int32 if values.size < 2**31 else np.int64
-    positions = np.concatenate([(np.flatnonzero(differs(at)) + at).astype(fits) for at in starts])
-    return Change(name, target, positions, values[positions])
+    values = target.elements(new)
+    positions = changed_positions(new, target.read(), values.itemsize, values.size // _FEW)
+    if positions is None:
+        return Change(name, target, None, Packed(new, target.dtype))
+    return Change(name, target, positions, values.take(positions)) if positions.size else None

@@ -14,6 +14,7 @@ from gradwire import _core
 from gradwire._storage.archives import read_archive
 from gradwire._storage.io import File, name_of, read_file, warn_if_misnamed, write_file
 from gradwire._tensors.arrays import BytesLike, RawTensor, raw_bytes, raw_tensor, to_torch
+from gradwire._tensors.changes import changed_positions
 from gradwire._tensors.nested import STRUCTURE, flatten, state_of
 from gradwire._tensors.places import errors_name
 from gradwire._weights.adapt import FLOATS
@@ -112,17 +113,18 @@ def _why_unpatchable(indices: NDArray[Any], values: NDArray[Any]) -> str | None:
 
 
 def _positions(new: RawTensor, old: RawTensor | None) -> NDArray[Any]:
-    bits = f"u{numpy_dtype(new.dtype).itemsize}"
-    elements = new.data.view(bits)
-    index = np.int32 if elements.size < 2**31 else np.int64
+    width = numpy_dtype(new.dtype).itemsize
+    size = new.data.size // width
     if old is None:
-        return np.arange(elements.size, dtype=index)
+        return np.arange(size, dtype=np.int32 if size < 2**31 else np.int64)
     if (old.dtype, tuple(old.shape)) != (new.dtype, tuple(new.shape)):
         raise ArgumentError(
             f"reference holds {numpy_dtype(old.dtype)} of shape {tuple(old.shape)}, the frame "
             f"{numpy_dtype(new.dtype)} of shape {tuple(new.shape)}"
         )
-    return np.flatnonzero(elements != old.data.view(bits)).astype(index)
+    positions = changed_positions(new.data, old.data, width, size)
+    assert positions is not None
+    return positions
 
 
 def _metadata(patch: SparsePatch, elements: int) -> dict[str, str]:
