@@ -69,6 +69,8 @@ Fields report_fields(const LossyReport& report);
 
 DecompressOptions decompress_options(std::uint64_t max_output, int threads);
 
+/// Throws the library's error for one of gradwire.errors, and returns for any other.
+void throw_as_library_error(const nb::python_error& error, const std::string& path);
 void bind_errors();
 void bind_functions(nb::module_& module);
 void bind_contexts(nb::module_& module);

@@ -5,6 +5,8 @@
 #include <exception>
 #include <filesystem>
 
+#include <nanobind/stl/filesystem.h>
+
 #include "bindings.h"
 #include "gradwire/error.h"
 
@@ -52,6 +54,24 @@ void translate(const std::exception_ptr& exception, void* /*payload*/) {
 }
 
 }  // namespace
+
+void throw_as_library_error(const nb::python_error& error, const std::string& path) {
+  const nb::object classes = nb::module_::import_("gradwire.errors");
+  if (!error.matches(classes.attr("GradwireError"))) return;
+  std::string text = nb::str(error.value()).c_str();
+  for (const ErrorKind kind :
+       {ErrorKind::invalid_argument, ErrorKind::unsupported, ErrorKind::truncated,
+        ErrorKind::corrupt, ErrorKind::limit, ErrorKind::transport}) {
+    if (error.matches(classes.attr(class_name(kind)))) throw Error(kind, text);
+  }
+  int number = EIO;
+  std::filesystem::path place = path;
+  const auto field = [&](const char* name) { return nb::getattr(error.value(), name, nb::none()); };
+  nb::try_cast(field("strerror"), text);
+  nb::try_cast(field("errno"), number);
+  nb::try_cast(field("filename"), place);
+  throw files::SystemError(text, number, place);
+}
 
 void bind_errors() { nb::register_exception_translator(translate); }
 

@@ -70,7 +70,7 @@ class PythonStore : public files::VersionStore {
   }
   files::Fetch fetcher() override { return fetch_by("fetch"); }
 
-  /// A FileError becomes the library's error, so that a reader goes around the file.
+  /// A GradwireError becomes the library's error, so that a reader goes around the file.
   files::Fetch fetch_by(const char* method) {
     return [this, method](const std::string& name) {
       const nb::gil_scoped_acquire acquired;
@@ -84,14 +84,8 @@ class PythonStore : public files::VersionStore {
             .is_private = is_private,
         };
       } catch (const nb::python_error& error) {
-        if (!error.matches(nb::module_::import_("gradwire.errors").attr("FileError"))) throw;
-        int number = EIO;
-        Path path = name;
-        std::string text = nb::str(error.value()).c_str();
-        nb::try_cast(error.value().attr("strerror"), text);
-        nb::try_cast(error.value().attr("errno"), number);
-        nb::try_cast(error.value().attr("filename"), path);
-        throw files::SystemError(text, number, path);
+        throw_as_library_error(error, name);
+        throw;
       }
     };
   }

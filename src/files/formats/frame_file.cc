@@ -109,7 +109,9 @@ std::size_t FrameFile::find(const std::optional<std::string>& name) const {
 void FrameFile::read(std::size_t index, std::span<std::uint8_t> out) const {
   with_name(info(index).name, [&] {
     if (is_delta(index)) {
-      read_delta(index, out);
+      check_reference(index);
+      references_->read(reference_name(index), info(index).dtype, out);
+      apply_to_reference(index, out);
     } else if (is_zstd(index)) {
       zstd_decompress(reader_->tensor(index).data, out);
     } else if (reader_) {
@@ -132,9 +134,12 @@ void FrameFile::read(std::size_t first, std::span<const std::span<std::uint8_t>>
   }
 }
 
-void FrameFile::read_delta(std::size_t index, std::span<std::uint8_t> out) const {
-  check_reference(index);
-  references_->read(reference_name(index), info(index).dtype, out);
+void FrameFile::apply(std::size_t index, std::span<std::uint8_t> out) const {
+  with_name(info(index).name, [&] { apply_to_reference(index, out); });
+  release(index);
+}
+
+void FrameFile::apply_to_reference(std::size_t index, std::span<std::uint8_t> out) const {
   if (references_->is_result(reference_name(index))) {
     if (xxh3_64(out) == info(index).result_hash) return;
     throw ReferenceError("its local copy has changed while the command was running");

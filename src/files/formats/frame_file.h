@@ -54,6 +54,8 @@ class FrameFile {
   /// The same with as many tensors as there is memory for, from `first` on: side by side where the
   /// options have threads.
   void read(std::size_t first, std::span<const std::span<std::uint8_t>> outs) const;
+  /// As read(), for a delta whose reference is in `out` already.
+  void apply(std::size_t index, std::span<std::uint8_t> out) const;
   /// Up to so many bytes of tensors had better be read together; 0: one by one.
   std::size_t bytes_at_once() const {
     constexpr std::size_t kForThreads = std::size_t{8} << 20;
@@ -94,7 +96,7 @@ class FrameFile {
   void check_reference(std::size_t index) const;
   /// What references call a tensor.
   std::string reference_name(std::size_t index) const;
-  void read_delta(std::size_t index, std::span<std::uint8_t> out) const;
+  void apply_to_reference(std::size_t index, std::span<std::uint8_t> out) const;
 
   std::span<const std::uint8_t> bytes_;
   DecompressOptions options_;

@@ -24,10 +24,16 @@ class StoredFile : public References {
 
   FrameFile& frame() { return *frame_; }
   const FrameFile& frame() const { return *frame_; }
+  bool is_mapped() const { return content_.is_mapped; }
   /// Null if it has no such entry.
   const TensorInfo* find(const std::string& name) const;
   /// Forgets an entry, and frees its bytes if they are private and no tied entry needs them.
   void discard(const std::string& name);
+  /// These need an entry of that name. See FrameFile::apply().
+  bool is_delta(const std::string& name) const { return frame_->is_delta(by_name_.at(name)); }
+  void apply(const std::string& name, std::span<std::uint8_t> out) const {
+    frame_->apply(by_name_.at(name), out);
+  }
   bool has(const std::string& name, DType dtype, std::uint64_t bytes) const override;
   void read(const std::string& name, DType dtype, std::span<std::uint8_t> out) const override;
 

@@ -21,7 +21,18 @@ bool StoredVersion::Step::has(const std::string& name, DType dtype, std::uint64_
 
 void StoredVersion::Step::read(const std::string& name, DType dtype,
                                std::span<std::uint8_t> out) const {
-  if (const auto found = held.find(name); found != held.end()) {
+  // A chain can have more deltas than the stack could hold calls.
+  std::vector<const Step*> steps;  // that lead to the reference, newest first
+  for (const Step* step = this; step->previous != nullptr; step = step->previous) {
+    if (step->held.contains(name) || !step->previous->stored.has(name, dtype, out.size())) break;
+    steps.push_back(step->previous);
+    if (!step->previous->stored.is_delta(name)) break;
+  }
+  if (!steps.empty()) {
+    steps.back()->stored.read(name, dtype, out);
+    steps.pop_back();
+    for (const Step* step : std::views::reverse(steps)) step->stored.apply(name, out);
+  } else if (const auto found = held.find(name); found != held.end()) {
     found->second->copy_to(out);
   } else if (earlier != nullptr && earlier->has(name, dtype, out.size())) {
     earlier->read(name, dtype, out);
@@ -50,7 +61,10 @@ StoredVersion::Step& StoredVersion::prepend(const VersionFile& file) try {
     return fetched_.at(name);
   };
   Step& step = steps_.emplace_front(fetch_once, file, threads_);
-  if (steps_.size() > 1) steps_[1].earlier = &step.stored;
+  if (steps_.size() > 1) {
+    steps_[1].earlier = &step.stored;
+    steps_[1].previous = &step;
+  }
   return step;
 } catch (const Error&) {
   note_unreadable(file, std::current_exception());

@@ -80,6 +80,7 @@ class StoredVersion {
     VersionFile file;
     StoredFile stored;
     const References* earlier = nullptr;
+    const Step* previous = nullptr;  ///< if `earlier` is its file
     bool is_continued = false;
     const LocalTensor* witness = nullptr;  ///< It shows that its file has the previous version.
     std::map<std::string, const LocalTensor*> held;

@@ -15,16 +15,18 @@
 namespace gradwire::files {
 namespace {
 
+struct RestoredTensor {
+  std::optional<DType> dtype;
+  Bytes data;
+};
+
 /// One tensor, to which the deltas of successive versions are applied in place.
-struct CurrentTensor : References {
+struct CurrentTensor : References, RestoredTensor {
   bool has(const std::string& /*name*/, DType wanted, std::uint64_t bytes) const override {
     return dtype == wanted && data.size() == bytes;
   }
   void read(const std::string& /*name*/, DType /*dtype*/,
             std::span<std::uint8_t> /*out*/) const override {}
-
-  std::optional<DType> dtype;
-  Bytes data;
 };
 
 /// Checks one chain at a time (an anchor and the deltas after it), and that tensor by tensor.
@@ -76,11 +78,18 @@ class StoreCheck {
     auto stored = std::make_unique<StoredFile>(store_->fetcher(), file, options_.threads);
     stored->frame().set_references(current_);
     if (!file.base) check_chain();
-    if (file.base && (chain_.empty() || chain_.back().file.version != *file.base)) return;
+    if (file.base && file.base != (chain_.empty() ? kept_version_ : chain_.back().file.version))
+      return;
+    if (!stored->is_mapped()) held_bytes_ += file.bytes;
     chain_.push_back({.file = file, .stored = std::move(stored), .hashes = {}});
+    if (held_bytes_ > file.dense_bytes) check_chain(true);
   }
 
-  void check_chain() {
+  /// With `keeps_last`, later deltas can go on from the last version.
+  void check_chain(bool keeps_last = false) {
+    const std::size_t length = chain_.size();
+    RestoredTensor& current = current_;
+    std::map<std::string, RestoredTensor> before = std::exchange(kept_, {});
     std::map<std::string, std::map<std::size_t, std::size_t>> indices;  // by name, then by link
     for (std::size_t k = 0; k < chain_.size(); ++k) {
       const FrameFile& frame = chain_[k].stored->frame();
@@ -89,7 +98,9 @@ class StoreCheck {
     for (const auto& [name, by_link] : indices) {
       for (const auto& [k, index] : by_link) {
         if (k == 0 || !by_link.contains(k - 1)) current_.dtype.reset();
+        if (k == 0 && before.contains(name)) current = std::move(before.at(name));
         if (k < chain_.size()) check_tensor(k, index);
+        if (keeps_last && k + 1 == length) kept_[name] = std::exchange(current, {});
       }
     }
     for (std::size_t k = 0; k < chain_.size(); ++k) {
@@ -99,7 +110,10 @@ class StoreCheck {
         cut_chain(k, Error(ErrorKind::corrupt, "its tensors differ from those published"));
       }
     }
+    kept_version_.reset();
+    if (keeps_last && chain_.size() == length) kept_version_ = chain_.back().file.version;
     chain_.clear();
+    held_bytes_ = 0;
   }
 
   void check_tensor(std::size_t k, std::size_t index) {
@@ -131,6 +145,9 @@ class StoreCheck {
   DecompressOptions options_;
   CurrentTensor current_;
   std::vector<Link> chain_;
+  std::uint64_t held_bytes_ = 0;  ///< of its files that are not mapped
+  std::optional<std::uint64_t> kept_version_;
+  std::map<std::string, RestoredTensor> kept_;  ///< its tensors
   std::set<std::uint64_t> restored_;
   std::vector<std::pair<VersionFile, Error>> errors_;
 };
