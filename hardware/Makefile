@@ -2,7 +2,7 @@
 # Run it in the repository's root: make -f hardware/Makefile [build/hardware/bin/PROGRAM]
 out := build/hardware
 runtime := $(shell verilator --getenv VERILATOR_ROOT)/include
-library := build/release/libgradwire.a
+library := build/release/libgradwire_files.a build/release/libgradwire.a
 
 # As system headers, Verilator's are exempt from warnings and from clang-tidy.
 export CPLUS_INCLUDE_PATH := $(CURDIR)/$(out)/models:$(runtime):$(runtime)/vltstd
@@ -65,7 +65,7 @@ $(out)/bin/hhuff: $(out)/hhuff/simulator/main.o $(hhuff_host) $(out)/models/hhuf
 
 $(out)/bin/%: $(out)/models/runtime.o $(library)
 	mkdir -p $(@D)
-	$(CXX) $(filter %.o,$^) $(library) -lzstd \
+	$(CXX) $(filter %.o,$^) $(library) -lz -lzstd \
 	  $(if $(filter %_test,$@),-lgtest_main -lgtest) -pthread -o $@
 
 -include $(wildcard $(out)/*/*/*.d)

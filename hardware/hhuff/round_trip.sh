@@ -13,6 +13,8 @@ $gradwire decompress "$out/core.gw" -o "$out/library.safetensors" --quiet
 cmp "$file" "$out/library.safetensors"
 
 $gradwire compress "$file" -o "$out/library.gw" --method hhuff --quiet
+chmod 600 "$out/library.gw"
 $cores decompress "$out/library.gw" -o "$out/core.safetensors"
+[ "$(stat -c %a "$out/core.safetensors")" = 600 ] # A private file stays private.
 cmp "$file" "$out/core.safetensors"
 echo "Both round trips restore every byte."

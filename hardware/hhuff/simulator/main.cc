@@ -1,13 +1,16 @@
 // The program build/hardware/bin/hhuff, which codes safetensors files with the simulated cores.
 #include <chrono>
+#include <fcntl.h>
 #include <iostream>
 
 #include "Vhhuff_decoder8.h"
 #include "Vhhuff_encoder8.h"
+#include "files/io/access.h"
 #include "gradwire/frame.h"
 #include "gradwire/methods.h"
 #include "hhuff/host/frames.h"
 #include "simulated_cores.h"
+#include "store/system_calls.h"
 
 namespace gradwire::hardware::hhuff {
 namespace {
@@ -25,8 +28,12 @@ double ratio(std::size_t a, std::size_t b) {
   return static_cast<double>(a) / static_cast<double>(b);
 }
 
-void write_file(const std::filesystem::path& path, ByteSpan content) {
+void write_file(const std::filesystem::path& path, ByteSpan content, const files::Access& access) {
+  const std::optional<files::Rights> rights = access.for_new(path, std::nullopt);
+  const staging::OpenFile created(::creat(path.c_str(), rights ? 0600 : 0666));
+  if (!created) fail(ErrorKind::io, "cannot create {}", path.string());
   std::ofstream file(path, std::ios::binary);
+  if (rights) staging::give_rights(*rights, created.get(), path);
   file.write(reinterpret_cast<const char*>(content.data()), std::ssize(content));
   file.close();
   if (file) return;
@@ -41,7 +48,7 @@ void convert(bool compresses, const std::string& input, const std::string& outpu
   WidestCores cores;
   const Bytes result = compresses ? compress_file(cores, TensorFile(input))
                                   : decompress_file(cores, read_file(input));
-  write_file(output, result);
+  write_file(output, result, files::Access::of(input));
   const Work work = compresses ? cores.encoded() : cores.decoded();
   std::cout << formatted("{}: {} bytes -> {}: {} bytes\n", input, std::filesystem::file_size(input),
                          output, result.size());
