@@ -10,7 +10,7 @@ module hhuff_code_writer #(
     input  logic [  LANES-1:0] in_keep,
     input  logic [8*LANES-1:0] in_residuals,
     input  logic [4*LANES-1:0] in_symbols,
-    input  logic [        4:0] in_table,
+    input  logic [        4:0] in_next_table,  // it counts whenever `in_ready` is high
     input  logic               in_ends_group,
     input  logic               in_last,
 
@@ -33,7 +33,7 @@ module hhuff_code_writer #(
   localparam int LEVELS = $clog2(LANES), BEAT = 16 * LANES;
 
   logic moves, takes, packer_ready;
-  logic [63:0] lengths, complements;
+  logic [63:0] lengths, complements, next_lengths, next_complements;
   logic [LANES-1:0] escapes;
   logic [3:0] escaped;
 
@@ -42,8 +42,11 @@ module hhuff_code_writer #(
   assign takes = in_valid && in_ready;
 
   /* verilator lint_off PINCONNECTEMPTY */
-  hhuff_tables tables (.number(in_table), .lengths, .complements, .codes());
+  hhuff_tables tables (
+      .number(in_next_table), .lengths(next_lengths), .complements(next_complements), .codes()
+  );
   /* verilator lint_on PINCONNECTEMPTY */
+  always_ff @(posedge clk) if (in_ready) {lengths, complements} <= {next_lengths, next_complements};
 
   function automatic logic [3:0] pick(logic [63:0] entries, logic [15:0] one_hot);
     pick = 0;

@@ -117,10 +117,10 @@ module hhuff_encoder #(
   );
 
   // Steps 2 and 3: a predictor and a table are chosen, and then applied.
-  logic queued_valid, queued_ready, queued_last;
-  logic [8*LANES-1:0] queued, residuals;
-  logic [3:0] queued_count;
-  logic [14:0] choice;
+  logic queued_valid, queued_ready, queued_last, chosen_valid, chosen_ready, chosen_last;
+  logic [8*LANES-1:0] queued, chosen, residuals;
+  logic [3:0] queued_count, chosen_count;
+  logic [14:0] queued_choice, choice;
   logic symbol_valid, symbol_ready, symbol_last, ends_group;
   logic [LANES-1:0] symbol_keep;
   logic [4*LANES-1:0] symbols;
@@ -130,18 +130,24 @@ module hhuff_encoder #(
       .clk, .clear, .forget, .in_valid(offered[2]), .in_ready(accepts[2]), .in_exponents(exponents),
       .in_count(plane_count), .in_last(plane_last), .out_valid(queued_valid),
       .out_ready(queued_ready), .out_exponents(queued), .out_count(queued_count),
-      .out_last(queued_last), .out_choice(choice)
+      .out_last(queued_last), .out_choice(queued_choice)
+  );
+  // Otherwise a stall would have to reach every register of the core in one cycle.
+  hhuff_skid_buffer #(8 * LANES + 20) skid (
+      .clk, .clear, .in_valid(queued_valid), .in_ready(queued_ready),
+      .in_data({queued, queued_count, queued_last, queued_choice}), .out_valid(chosen_valid),
+      .out_ready(chosen_ready), .out_data({chosen, chosen_count, chosen_last, choice})
   );
   hhuff_predictor #(LANES) predictor (
-      .in_valid(queued_valid), .in_ready(queued_ready), .in_exponents(queued),
-      .in_count(queued_count), .in_last(queued_last), .in_choice(choice), .out_valid(symbol_valid),
+      .in_valid(chosen_valid), .in_ready(chosen_ready), .in_exponents(chosen),
+      .in_count(chosen_count), .in_last(chosen_last), .in_choice(choice), .out_valid(symbol_valid),
       .out_ready(symbol_ready), .out_keep(symbol_keep), .out_residuals(residuals),
-      .out_symbols(symbols), .out_table(table_number), .out_ends_group(ends_group),
+      .out_symbols(symbols), .out_next_table(table_number), .out_ends_group(ends_group),
       .out_last(symbol_last), .*
   );
   hhuff_code_writer #(LANES) writer (
       .in_valid(symbol_valid), .in_ready(symbol_ready), .in_keep(symbol_keep),
-      .in_residuals(residuals), .in_symbols(symbols), .in_table(table_number),
+      .in_residuals(residuals), .in_symbols(symbols), .in_next_table(table_number),
       .in_ends_group(ends_group), .in_last(symbol_last), .*
   );
 
