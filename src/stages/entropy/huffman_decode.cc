@@ -59,9 +59,7 @@ class TableBuilder {
     for (unsigned bits = 1; bits <= most; ++bits) {
       std::uint64_t* const level = &shorter_[1u << bits];
       build_level(bits, level);
-      // They are to follow a code, and have one too many at most.
-      for (std::size_t i = 0; i < std::size_t{1} << bits; ++i)
-        if (entry_count(level[i]) + unit_ > kMaxEntrySymbols) level[i] = without_last(level[i]);
+      make_tails({level, std::size_t{1} << bits}, bits / codes_[0].length);
     }
     build_level(kLookupBits, table);
   }
@@ -74,16 +72,24 @@ class TableBuilder {
   };
 
   void build_level(unsigned bits, std::uint64_t* level) const {
-    const unsigned shift = 8 * unit_;
     for (std::size_t k = 0; k < count_ && codes_[k].length <= bits; ++k) {
       const Code code = codes_[k];
-      const std::uint64_t* const tails = &shorter_[std::size_t{1} << (bits - code.length)];
-      for (std::size_t i = 0; i < std::size_t{1} << (bits - code.length); ++i) {
-        const std::uint64_t symbols = tails[i] & kEntrySymbols;
-        level[code.bits | i << code.length] =
-            code.entry + (tails[i] - symbols) + (symbols << shift);
-      }
+      const std::size_t count = std::size_t{1} << (bits - code.length);
+      const std::size_t stride = std::size_t{1} << code.length;
+      for (std::size_t i = 0; i < count; ++i)
+        level[code.bits + (i * stride)] = code.entry + shorter_[count + i];
     }
+  }
+
+  /// Makes space for a code in front of each entry, which has up to `most_codes`.
+  void make_tails(std::span<std::uint64_t> entries, unsigned most_codes) const {
+    if ((most_codes + 1) * unit_ > kMaxEntrySymbols) {
+      for (std::uint64_t& entry : entries)
+        if (entry_count(entry) + unit_ > kMaxEntrySymbols) entry = without_last(entry);
+    }
+    const unsigned shift = 8 * unit_;
+    for (std::uint64_t& entry : entries)
+      entry = (entry & ~kEntrySymbols) | ((entry & kEntrySymbols) << shift);
   }
 
   std::uint64_t without_last(std::uint64_t entry) const {
