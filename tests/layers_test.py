@@ -93,7 +93,7 @@ FOR_BINDINGS = {
         "warnings",
     )
 } | {"api/plugin_sizes.h", "api/uncleared_decompressor.h", "base/huge_pages.h"}
-FOR_BINDINGS |= {"transport/nccl_encryption.h"}
+FOR_BINDINGS |= {"delta/changed_positions.h", "transport/nccl_encryption.h"}
 FOR_BINDINGS |= {"base/name_patterns.h", "base/memory_limits.h", "transport/tcp.h"}
 FOR_BINDINGS |= {"methods/experimental/mpd/block_mask.h", "methods/policy/planner.h"}
 #: Likewise for the command and the bindings.
