@@ -37,9 +37,8 @@ class EditWatch:
         self._before: dict[int, torch.Tensor] = {}  # readings, by the number of the parameter
         self._versions: dict[int, int] = {}  # of the gradients, at the end of their pass
         self._has_idle_edit = self._has_warned = False
-        self._bounds = np.zeros(
-            (2, 0), np.int64
-        )  # of each factor: the least, and minus the largest
+        # For each parameter: the least that its factor can be, and minus the largest.
+        self._bounds = np.zeros((2, 0), np.int64)
         self._accumulated: set[int] = set()  # in the running backward pass
         self._pass: int | None = None  # whose end is awaited
         self._unhook: list[Callable[[], object]] = []
