@@ -1,4 +1,4 @@
-"""The programs in the manual and the examples of 0.17.0 run unchanged on today's code.
+"""The programs in the manual and the examples of 0.18.0 run unchanged on today's code.
 
 Those that need a framework are in integrations/.
 """
@@ -25,9 +25,9 @@ optimizer.zero_grad()
 """
 #: Each of these stands in place of `attach` in the script of the guide to DDP.
 ATTACHING = [
-    *(f"@guide/lossy#{number}" for number in (0, 1, 5, 6, 7)),
-    "@guide/nodes#0",
-    "@guide/nodes#2",
+    *(f"@guide/lossy#{number}" for number in (0, 1, 7, 8, 9)),
+    "@guide/networks#0",
+    "@guide/networks#1",
 ]
 #: Each of these follows that script under `powersgd`.
 CONTINUING = {
@@ -37,19 +37,19 @@ CONTINUING = {
 import multiprocessing
 multiprocessing.current_process().daemon = False  # A daemon may start no workers.
 dataset = torch.randn(64, 256)
-@guide/lossy#4
-@reference/lossy#1
+@guide/lossy#5
+@guide/lossy#6
 assert len(list(batches)) == 2
 """,
     "merging": """
 rank, world, old_world = dist.get_rank(), 2, 2
 torch.save(state.state_dict(), f"hook-{rank}.pt")
 dist.barrier()
-@reference/lossy#0"""
+@guide/lossy#4"""
     + STEP,
 }
 SCRIPTS = {
-    "README": (2, "@README#3"),
+    "README": (2, "@README#2"),
     "ddp": (2, "@guide/ddp#0"),
     "backend": (2, "@guide/backend#0\ndist.destroy_process_group()"),
     "rules": (
@@ -65,20 +65,20 @@ print(gradwire.torch.stats(model).size_fraction)
 torch.distributed.destroy_process_group()
 """,
     ),
-    "diloco": (2, "@guide/diloco#0"),
-    "fsdp": (2, "@guide/fsdp#0\nbatch = torch.randn(32, 256)\n@guide/troubleshooting#0"),
-    "gossip": (2, "@guide/gossip#0"),
-    "gpu-lossy": (2, "@guide/gpu-lossy#0"),
-    "pipeline": (4, "@guide/pipeline#0"),
-    "tensor-parallel": (4, "@guide/tensor-parallel#0"),
+    "diloco": (2, "@guide/internet#0"),
+    "fsdp": (2, "@guide/sharding#0\nbatch = torch.randn(32, 256)\n@guide/troubleshooting#0"),
+    "gossip": (2, "@guide/internet#1"),
+    "gpu-lossy": (2, "@guide/ddp#3"),
+    "pipeline": (4, "@guide/backend#2"),
+    "tensor-parallel": (4, "@guide/sharding#2"),
     "sharded-optimizer": (
         2,
         """
-@guide/sharded-optimizer#0
+@guide/sharding#3
 rank, old_world = dist.get_rank(), 2
 save = torch.save
 torch.save = lambda *arguments: (save(*arguments), dist.barrier())
-@reference/sharding#0
+@guide/sharding#4
 """,
     ),
 }
@@ -88,7 +88,7 @@ WITH_MPI = """
 
 int main(int argc, char** argv) {
   int provided = 0, rank = 0;
-  @guide/cpp#3
+  @guide/cpp#6
   const MPI_Comm comm = MPI_COMM_WORLD;
   MPI_Comm_rank(comm, &rank);
   const std::uint64_t rows = 100, columns = 100, count = rows * columns;
@@ -104,7 +104,7 @@ int main(int argc, char** argv) {
   const auto compute_gradient = [&](std::size_t i) {
     std::fill_n(&gradient[averager.offset(i) / sizeof(float)], count / 2, 6.0F * rank);
   };
-  @guide/cpp#9
+  @guide/cpp#13
   is_right &= gradient == std::vector<float>(count, 3);
   MPI_Finalize();
   return is_right ? 0 : 1;
@@ -126,8 +126,8 @@ def prefix(tmp_path_factory):
     "page",
     [
         "README.md",
-        *(f"docs/guide/{n}.md" for n in ("files", "model-compression", "tensors", "weight-sync")),
-        *(f"docs/reference/{name}.md" for name in ("cpp", "tensors")),
+        *(f"docs/guide/{n}.md" for n in ("files", "tensors", "weight-sync")),
+        "docs/reference/api.md",
         "docs/papers/codec.md",
     ],
 )
@@ -138,7 +138,8 @@ def test_the_blocks_of_a_page_run_in_their_order(manual, page, prefix, tmp_path)
 def test_the_blocks_on_gennorm_and_block_masks_run(manual):
     names = {}
     exec(
-        released.with_blocks(manual, "@papers/gennorm#0\n@papers/gennorm#1\n@experimental#0"), names
+        released.with_blocks(manual, "@papers/gennorm#0\n@papers/gennorm#1\n@reference/methods#1"),
+        names,
     )
     assert names["fit"].beta == pytest.approx(1, abs=0.1)  # It has fitted a Laplace distribution.
     assert isinstance(names["deployed"][0], names["gradwire"].torch.BlockLinear)
@@ -153,7 +154,7 @@ def ddp_script(manual, attaching):
 def test_an_attach_line_sends_fewer_bytes(manual, attaching, tmp_path):
     printed = released.run_on_ranks(manual, ddp_script(manual, attaching), 2, tmp_path)
     # While it measures a link, a policy may send everything.
-    most = 105 if "#6" in attaching else 95
+    most = 105 if "#8" in attaching else 95
     assert 0 < sum(float(re.search(r"([\d.]+)%", text)[1]) for text in printed) / 2 < most
 
 
@@ -201,6 +202,17 @@ def build(source, prefix, *options):
     return folder
 
 
+def skip_if_unchanged(manual, *patterns):
+    """Compiling an example takes long, and today's examples have tests of their own."""
+    old, new = (
+        {p.relative_to(at): p.read_bytes() for pattern in patterns for p in at.glob(pattern)}
+        for at in (manual / "examples", ROOT / "examples")
+    )
+    assert old
+    if old == new:
+        pytest.skip("the example has not changed since the release")
+
+
 def accuracies_in(text):
     return [float(number) for number in re.findall(r"(?m)(?:^ *|accuracy )([\d.]+)%", text)]
 
@@ -209,6 +221,7 @@ def accuracies_in(text):
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not os.path.isdir(IMAGES), reason="needs the data set Fashion-MNIST")
 def test_the_c_and_cxx_examples_build_and_run(manual, prefix):
+    skip_if_unchanged(manual, "CMakeLists.txt", "*.c", "*.cc", "mpi_train/*")
     programs = build(manual / "examples", prefix)
     for name in ("c_round_trip", "cpp_round_trip"):
         assert "every bit came back" in run([programs / name])
@@ -233,6 +246,7 @@ def test_the_c_and_cxx_examples_build_and_run(manual, prefix):
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not os.path.isdir(IMAGES), reason="needs the data set Fashion-MNIST")
 def test_the_libtorch_example_learns_and_resumes(manual, prefix, tmp_path):
+    skip_if_unchanged(manual, "libtorch/*")
     program = build(manual / "examples/libtorch", prefix, "-DCMAKE_BUILD_TYPE=None") / "train_vgg"
     command = ["mpirun", "-n", "2", program, "dgc(warmup=0)", "--width", "4", "--batch", "16"]
     command += ["--checkpoint", tmp_path, "--nan-at", "20", "--steps"]
@@ -251,11 +265,10 @@ def test_a_python_example_runs(manual, name, words):
     assert words in run(command, env=os.environ | {"PYTHONPATH": str(ROOT)})
 
 
-@pytest.mark.parametrize(("dtype", "upgrade"), [("fp32", ""), ("bf16", "import ml_dtypes\n")])
-def test_the_example_of_files_runs_with_the_changelogs_step_for_bf16(manual, dtype, upgrade):
+@pytest.mark.parametrize("dtype", ["fp32", "bf16"])
+def test_the_example_of_files_runs(manual, dtype):
     sample = min(ROOT.glob(f"tests/data/*-{dtype}-*.safetensors"))
-    script = upgrade + (manual / "examples/compress_files.py").read_text()
-    sizes = run([sys.executable, "-c", script, sample]).split()[-4:]
+    sizes = run([sys.executable, manual / "examples/compress_files.py", sample]).split()[-4:]
     assert all(0 < float(size) < 1 for size in sizes)
 
 

@@ -1,4 +1,4 @@
-"""The scripts for frameworks in the manual of 0.17.0 run unchanged on today's code.
+"""The scripts for frameworks in the manual of 0.18.0 run unchanged on today's code.
 
 `make test-integrations` and `make test-federated` each run their part.
 """
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the 
 
 SCRIPTS = {
     "transformers": """
-@guide/frameworks#0
+@guide/integrations#0
 print(trainer.state.log_history[0]["gradwire/size_fraction"])
 """,
     "accelerate": """
@@ -22,7 +22,7 @@ import accelerate, gradwire.torch, torch
 accelerator = accelerate.Accelerator(cpu=True)
 model = torch.nn.Linear(256, 256)
 optimizer = torch.optim.AdamW(model.parameters())
-@guide/frameworks#2
+@guide/integrations#2
 accelerator.backward(model(torch.randn(32, 256)).square().mean())
 print(gradwire.torch.stats(model).size_fraction)
 """,
