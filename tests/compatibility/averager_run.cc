@@ -1,10 +1,11 @@
 // A training loop on GradientAverager, whose checkpoints training.py records and resumes:
 //
-//   averager_run FOLDER SPEC sgd|momentum|adam FIRST_STEP END_STEP
+//   averager_run FOLDER SPEC sgd|momentum|adam FIRST_STEP END_STEP states|checkpoint
 //
-// It loads FOLDER unless it starts at step 0, and saves there at the end. Recordings depend on its
-// model, gradients and optimizers.
+// It loads FOLDER unless it starts at step 0, and saves there at the end: either files with each
+// rank's state, or a checkpoint folder. Recordings depend on its model, gradients and optimizers.
 #include <cmath>
+#include <cstring>
 #include <filesystem>
 #include <fstream>
 #include <iostream>
@@ -20,6 +21,7 @@ using Values = std::vector<float>;
 constexpr std::size_t kWidth = 64;
 constexpr std::size_t kMatrix = kWidth * kWidth;
 constexpr std::size_t kSize = kMatrix + kWidth + 16 * kWidth;
+constexpr std::size_t kBytes = kSize * sizeof(float);
 
 /// These are the values of `noise` in scenarios.py.
 Values noise(int seed) {
@@ -72,10 +74,49 @@ struct Model {
   }
 };
 
-void train(const std::string& folder, const std::string& spec, const std::string& optimizer,
-           int first, int end) {
+int own_rank() {
   int rank = 0;
   MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+  return rank;
+}
+
+void save_states(const std::string& folder, const Model& model, mpi::GradientAverager& averager) {
+  const std::string path = folder + "/rank-" + std::to_string(own_rank());
+  write(path + ".weights", model.weights);
+  write(path + ".velocity", model.velocity);
+  write(path + ".squares", model.squares);
+  write(path + ".state", averager.save());
+}
+
+void load_states(const std::string& folder, Model& model, mpi::GradientAverager& averager) {
+  const std::string path = folder + "/rank-" + std::to_string(own_rank());
+  model.weights = read<float>(path + ".weights");
+  model.velocity = read<float>(path + ".velocity");
+  model.squares = read<float>(path + ".squares");
+  averager.load(read<std::uint8_t>(path + ".state"));
+}
+
+void save_checkpoint(const std::string& folder, const Model& model,
+                     mpi::GradientAverager& averager) {
+  std::vector<std::uint8_t> bytes(3 * kBytes);
+  std::memcpy(bytes.data(), model.weights.data(), kBytes);
+  std::memcpy(&bytes[kBytes], model.velocity.data(), kBytes);
+  std::memcpy(&bytes[2 * kBytes], model.squares.data(), kBytes);
+  averager.save_checkpoint(folder + "/checkpoint", bytes);
+  if (own_rank() == 0) write(folder + "/checkpoint.weights", model.weights);
+}
+
+void load_checkpoint(const std::string& folder, Model& model, mpi::GradientAverager& averager) {
+  const auto bytes = averager.load_checkpoint(folder + "/checkpoint");
+  if (!bytes || bytes->size() != 3 * kBytes) throw std::runtime_error("no model in " + folder);
+  std::memcpy(model.weights.data(), bytes->data(), kBytes);
+  std::memcpy(model.velocity.data(), &(*bytes)[kBytes], kBytes);
+  std::memcpy(model.squares.data(), &(*bytes)[2 * kBytes], kBytes);
+}
+
+void train(const std::string& folder, const std::string& spec, const std::string& optimizer,
+           int first, int end, bool has_checkpoint) {
+  const int rank = own_rank();
   const std::vector<mpi::ParameterInfo> parameters = {
       {.name = "first.weight", .shape = {kWidth, kWidth}},
       {.name = "first.bias", .shape = {kWidth}},
@@ -89,13 +130,7 @@ void train(const std::string& folder, const std::string& spec, const std::string
   }
 
   Model model;
-  const std::string path = folder + "/rank-" + std::to_string(rank);
-  if (first > 0) {
-    model.weights = read<float>(path + ".weights");
-    model.velocity = read<float>(path + ".velocity");
-    model.squares = read<float>(path + ".squares");
-    averager.load(read<std::uint8_t>(path + ".state"));
-  }
+  if (first > 0) (has_checkpoint ? load_checkpoint : load_states)(folder, model, averager);
   for (int step = first; step < end; ++step) {
     Values mean = noise(10 * step + rank);
     averager.average(mean);
@@ -112,10 +147,7 @@ void train(const std::string& folder, const std::string& spec, const std::string
       }
     }
   }
-  write(path + ".weights", model.weights);
-  write(path + ".velocity", model.velocity);
-  write(path + ".squares", model.squares);
-  write(path + ".state", averager.save());
+  (has_checkpoint ? save_checkpoint : save_states)(folder, model, averager);
 }
 
 }  // namespace
@@ -124,7 +156,8 @@ int main(int argc, char** argv) {
   MPI_Init(&argc, &argv);
   try {
     const std::vector<std::string> words(argv, std::next(argv, argc));
-    train(words.at(1), words.at(2), words.at(3), std::stoi(words.at(4)), std::stoi(words.at(5)));
+    train(words.at(1), words.at(2), words.at(3), std::stoi(words.at(4)), std::stoi(words.at(5)),
+          words.at(6) == "checkpoint");
   } catch (const std::exception& error) {
     std::cerr << error.what() << '\n';
     MPI_Abort(MPI_COMM_WORLD, 1);

@@ -12,10 +12,11 @@ from ranks import run_ranks, successes
 
 from testbed.autoencoder import LINEAR_WIDTHS, Autoencoder
 
-TRAINED_LGC = "lgc(keep=0.1,dense_below=64)"
+#: By default, tensors as small as those of the scenarios would bypass the network.
+CODED = "keep=0.1,dense_below=64,topk_below=0,min_coded=0,warmup=0"
+TRAINED_LGC = f"lgc({CODED})"
 PROJECTED_LGC = [
-    f"lgc(keep=0.1,dense_below=64,decoder=nonlinear,project=true,mode={mode})"
-    for mode in ("ring", "server")
+    f"lgc({CODED},decoder=nonlinear,project=true,mode={mode})" for mode in ("ring", "server")
 ]
 NETWORKS = {
     TRAINED_LGC: LINEAR_WIDTHS,
@@ -29,7 +30,7 @@ HOOKS = [
     *("powersgd(matrix_rank=2)", "acpsgd(matrix_rank=2)", TRAINED_LGC),
     *("topk", "dgc", "sign(dense_below=0)", "efsign(dense_below=0)", "onebit(dense_below=0)"),
     *("probcomp", "sparseloco", "sgc(threshold=0.01,block=64)", "lgreco", "adaptive"),
-    "lgc(keep=0.1,dense_below=64,learn=50)",  # still learns after the last step
+    f"lgc({CODED},learn=50)",  # still learns after the last step
     *("dgc(keep=0.1,defaults=tuned)", "blockwise(bits=8)", "blockwise(bits=4)"),
 ]
 NODES = [

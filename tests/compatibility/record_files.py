@@ -26,6 +26,8 @@ def write_files():
     write_sampled_tables()
     write_hybrid_huffman()
     write_fp8_gennorm()
+    gradwire.save(states.normalized(), "normalized.gw")
+    write_update()
 
 
 def write_versions():
@@ -199,3 +201,11 @@ def write_fp8_gennorm():
         frame = gradwire.compress(x, method="lossless(tables=gennorm)")
         assert frame != gradwire.compress(x)
         Path(f"gennorm-{name}.gw").write_bytes(frame)
+
+
+def write_update():
+    """Write a federated client's state after one update, and the frame of its next one."""
+    _, state = states.update(0, b"")
+    assert state.startswith(b"GWU1")
+    Path("update.state").write_bytes(state)
+    Path("update.gw").write_bytes(states.update(1, state)[0])

@@ -3,7 +3,8 @@
     cd tests && PYTHONPATH=.. GRADWIRE_BUILD_DIR=RELEASE/build/release \\
         RELEASE/.venv/bin/python -m compatibility.record_training RELEASE compatibility/VERSION
 
-It needs Open MPI. It compiles against this checkout's headers, which must still be the release's.
+It needs Open MPI, and VERSION in releases.py. It compiles against this checkout's headers, which
+must still be the release's.
 """
 
 import shutil
@@ -44,7 +45,8 @@ def main(release: Path, output: Path) -> None:
             ("libtorch", training.LIBTORCH, partial(training.train_libtorch, libtorch)),
         ]:
             for name, run in runs.items():
-                write_run(train, folder / "recorded" / kind / name, run)
+                if training.is_recorded(run, output.name):
+                    write_run(train, folder / "recorded" / kind / name, run)
         shutil.make_archive(str(output / "training"), "xztar", folder / "recorded")
 
 

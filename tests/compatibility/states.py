@@ -122,3 +122,14 @@ def flat_gradients():
 def fp8():
     x = noise((4096,), 20).numpy()
     return {"e4m3": x.astype(ml_dtypes.float8_e4m3fn), "e5m2": x.astype(ml_dtypes.float8_e5m2)}
+
+
+def normalized():
+    """A flat state_dict whose metadata has a module's version."""
+    return torch.nn.Sequential(torch.nn.BatchNorm1d(4)).state_dict()
+
+
+def update(step, state):
+    """Return the frame of a federated client's update, and the client's next state."""
+    data = noise((32, 48), step).numpy().view(np.uint8).ravel()
+    return gradwire._core.compress_update(data, "f32", (32, 48), "topk", "weight", step, state)

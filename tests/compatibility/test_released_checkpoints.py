@@ -67,8 +67,9 @@ def training_in(checkpoint):
 
 
 def finish_learning(rank, world, files, is_converted):
-    spec = "lgc(keep=0.1,dense_below=64,learn=50)"
-    checkpoint, _ = load(files, "hooks", rank)[spec]
+    saved = load(files, "hooks", rank)
+    (spec,) = (spec for spec in saved if spec.endswith(",learn=50)"))
+    checkpoint, _ = saved[spec]
     state, advance = scenarios.hooks(spec, rank)
     state.load_state_dict(checkpoint)
     if rank == 0 and not is_converted:

@@ -263,3 +263,17 @@ def test_fp8_frames_with_a_gennorm_code_decompress(files):
     for name, x in states.fp8().items():
         found = gradwire.decompress((files / f"gennorm-{name}.gw").read_bytes())
         assert bits({name: found}) == bits({name: x})
+
+
+@since("0.18.0")
+def test_a_flat_state_dict_keeps_its_module_versions(files):
+    found, expected = gradwire.load(files / "normalized.gw"), states.normalized()
+    assert found._metadata == expected._metadata
+    assert {k: x.tolist() for k, x in found.items()} == {k: x.tolist() for k, x in expected.items()}
+
+
+@since("0.18.0")
+def test_the_state_of_a_federated_client_gives_the_next_update(files):
+    frame, _ = states.update(1, (files / "update.state").read_bytes())
+    expected = gradwire.decompress((files / "update.gw").read_bytes())
+    assert gradwire.decompress(frame).tobytes() == expected.tobytes()

@@ -8,7 +8,7 @@ from functools import partial
 import libtorch_program
 import pytest
 from compatibility import training
-from compatibility.releases import since, unpack
+from compatibility.releases import unpack
 
 pytestmark = pytest.mark.slow
 #: Such a spec is now refused, so its state resumes under the changelog's replacement.
@@ -20,8 +20,7 @@ def averager(tmp_path_factory):
     return training.build_averager(tmp_path_factory.mktemp("averager"))
 
 
-@since("0.17.0")
-@pytest.mark.parametrize("name", training.ATTACH)
+@training.each_recording(training.ATTACH)
 def test_attach_resumes_with_the_settings_of_the_release(release, name, tmp_path):
     unpack(release, tmp_path, "training")
     folder = tmp_path / "attach" / name
@@ -31,9 +30,10 @@ def test_attach_resumes_with_the_settings_of_the_release(release, name, tmp_path
 
 
 @libtorch_program.needs_mpi
-@since("0.17.0")
-@pytest.mark.parametrize("name", training.AVERAGER)
+@training.each_recording(training.AVERAGER)
 def test_the_averager_resumes_with_the_settings_of_the_release(averager, release, name, tmp_path):
     unpack(release, tmp_path, "training")
-    train = partial(training.train_averager, averager)
-    training.check_resumes(train, tmp_path / "averager" / name, training.AVERAGER[name])
+    train, run = partial(training.train_averager, averager), training.AVERAGER[name]
+    # Adam calls the C library's pow. After 0.17.0, the default order of sums has changed.
+    is_exact = run.optimizer != "adam" and release != "0.17.0"
+    training.check_resumes(train, tmp_path / "averager" / name, run, is_exact=is_exact)

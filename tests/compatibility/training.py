@@ -11,7 +11,9 @@ from typing import NamedTuple
 import gradwire.torch
 import libtorch_program
 import numpy as np
+import pytest
 import torch
+from compatibility.releases import RELEASES
 from compatibility.scenarios import noise
 from ranks import run_ranks, successes
 
@@ -26,6 +28,13 @@ class Run(NamedTuple):
     saved_at: int = EARLY
     nodes: str = "01"  #: In C++, a digit for the node of each rank.
     clip: float | None = None  #: In Python, the limit of the norm.
+    has_checkpoint: bool = False  #: In C++, it calls `save_checkpoint` instead of `save`.
+    resumed_nodes: str | None = None  #: Such a checkpoint may resume on other nodes.
+    first: str = "0.17.0"  #: The releases from `first` to `last` have recorded it.
+    last: str = RELEASES[-1]
+
+
+checkpointed = partial(Run, has_checkpoint=True, first="0.18.0")
 
 
 ATTACH = {
@@ -38,8 +47,9 @@ ATTACH = {
     "tuned-dgc-momentum": Run("dgc(defaults=tuned)", "momentum", LATE),
     "topk-keep-adam": Run("topk(keep=0.01)", "adam"),
     "powersgd-momentum": Run("powersgd(matrix_rank=2)", "momentum"),
-    "threshold-momentum": Run("threshold", "momentum"),
-    "nonlinear-lgc-momentum": Run("lgc(decoder=nonlinear)", "momentum", LATE),
+    "threshold-momentum": Run("threshold", "momentum", last="0.17.0"),
+    # This one takes 2 MB, and record_checkpoints.py has smaller states of the same kind.
+    "nonlinear-lgc-momentum": Run("lgc(decoder=nonlinear)", "momentum", LATE, last="0.17.0"),
 }
 AVERAGER = {
     "dgc-momentum": Run("dgc", "momentum"),
@@ -51,14 +61,35 @@ AVERAGER = {
     "powersgd-momentum": Run("powersgd", "momentum"),
     "lossless-momentum": Run("lossless", "momentum"),
     "rule-momentum": Run("dgc\ntopk(keep=0.01)\tsecond.weight", "momentum"),
+    "checkpoint-hhuff": checkpointed("hhuff", "momentum", nodes="012"),
+    "checkpoint-lossless-by-node": checkpointed("lossless", "momentum", nodes="0101"),
+    "checkpoint-dgc-late": checkpointed("dgc", "momentum", LATE),
+    "checkpoint-dgc-by-node": checkpointed("dgc", "momentum", nodes="0011"),
+    "checkpoint-powersgd-one-node": checkpointed("powersgd", "momentum", nodes="00"),
+    "checkpoint-topk-moved": checkpointed("topk", "adam", nodes="0011", resumed_nodes="012"),
 }
-LIBTORCH = {"dgc-momentum": Run("dgc", "momentum")}
+LIBTORCH = {
+    "dgc-momentum": Run("dgc", "momentum"),
+    "checkpoint-hhuff": checkpointed("hhuff", "momentum", nodes="00"),
+    "checkpoint-dgc": checkpointed("dgc", "momentum"),
+    "checkpoint-powersgd-by-node": checkpointed("powersgd", "momentum", nodes="0011"),
+}
 
 OPTIMIZERS = {
     "sgd": partial(torch.optim.SGD, lr=0.1),
     "momentum": partial(torch.optim.SGD, lr=0.1, momentum=0.9, weight_decay=0.01),
     "adam": partial(torch.optim.AdamW, lr=0.05),
 }
+
+
+def is_recorded(run, release):
+    return RELEASES.index(run.first) <= RELEASES.index(release) <= RELEASES.index(run.last)
+
+
+def each_recording(runs):
+    """Mark a test as one for each release and each name of these runs that it has recorded."""
+    cases = [(at, name) for at in RELEASES for name, run in runs.items() if is_recorded(run, at)]
+    return pytest.mark.parametrize(("release", "name"), cases)
 
 
 class Model(torch.nn.Module):
@@ -106,25 +137,34 @@ def build_averager(folder):
     return libtorch_program.build_without_libtorch(source, folder / "averager_run")
 
 
+def _nodes_at(run, step):
+    return run.resumed_nodes if step and run.resumed_nodes else run.nodes
+
+
 def train_averager(program, folder, run, first, end):
-    libtorch_program.launch([program, folder, run.spec, run.optimizer, first, end], run.nodes)
+    form = "checkpoint" if run.has_checkpoint else "states"
+    command = [program, folder, run.spec, run.optimizer, first, end, form]
+    libtorch_program.launch(command, _nodes_at(run, first))
 
 
 def train_libtorch(program, folder, run, first, end):
-    variables = {"RUN": folder, "SPEC": run.spec, "FIRST_STEP": first, "END_STEP": end}
+    variables = {"SPEC": run.spec, "FIRST_STEP": first, "END_STEP": end}
+    variables |= {"CHECKPOINT": folder / "checkpoint"} if run.has_checkpoint else {"RUN": folder}
     variables = {f"TEST_{name}": str(value) for name, value in variables.items()}
-    libtorch_program.run_tests([program], run.nodes, "*ContinuesARecordedRun", **variables)
+    test = "Resumed.TrainsUntilAStepAndSaves" if run.has_checkpoint else "*ContinuesARecordedRun"
+    libtorch_program.run_tests([program], _nodes_at(run, first), test, **variables)
 
 
 def weights(folder):
-    """Return a row for each rank."""
+    """Return a row for each rank, or a single one for a checkpoint folder."""
     return np.array([np.fromfile(path, np.float32) for path in sorted(folder.glob("*.weights"))])
 
 
-def check_resumes(train, folder, run):
+def check_resumes(train, folder, run, *, is_exact=False):
     """Resume a recorded checkpoint, and compare the weights with those that the release got."""
     before, expected = weights(folder), np.load(folder / "resumed.npy")
     train(folder, run, run.saved_at, run.saved_at + RESUMED_STEPS)
     # Eight steps round each weight by up to 2^-24 of its size, a few times each, and the weights
     # are up to about ten times as large as their update. Lost state costs over 1e-2 of the update.
     assert np.linalg.norm(weights(folder) - expected) < 1e-4 * np.linalg.norm(expected - before)
+    assert not is_exact or weights(folder).tobytes() == expected.tobytes()

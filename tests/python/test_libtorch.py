@@ -38,8 +38,7 @@ def test_without_threads_it_warns_and_gives_the_same_bits(program):
     assert output.count("[  PASSED  ] 2 tests") == 2
 
 
-@releases.since("0.17.0")
-@pytest.mark.parametrize("name", training.LIBTORCH)
+@training.each_recording(training.LIBTORCH)
 def test_a_checkpoint_resumes_with_the_settings_of_its_release(program, release, name, tmp_path):
     releases.unpack(release, tmp_path, "training")
     resume = partial(training.train_libtorch, *program)
