@@ -1,8 +1,9 @@
 # Runs, skips and reports the stages that .ci/run defines.
 
+shopt -s extglob
 logs=build/ci
 names=()
-declare -A needs commands pathspecs ignores_python tiers chosen running
+declare -A needs commands pathspecs binaries ignores_python tiers chosen running
 
 # stage TIER NAME NEEDED COMMAND defines a stage, which runs only if the stage NEEDED has passed.
 # TIER is that of its first tests.
@@ -21,6 +22,9 @@ cpp_inputs() {
   ignores_python[$1]=1
 }
 
+# loads NAME PATTERN... adds built files to the inputs. The stage that NAME needs must build them.
+loads() { binaries[$1]+=" ${*:2}"; }
+
 # It lists the files that match any line of pathspecs, including those that Git does not track yet.
 list_files() {
   local specs
@@ -29,16 +33,18 @@ list_files() {
   done <<<"$1" | LC_ALL=C sort -zu
 }
 
-# It fails for a stage without inputs, outside a Git checkout, and on systems other than Debian.
+# It fails for a stage without inputs, for a missing file, outside a Git checkout, and on systems other
+# than Debian.
 hash_of_inputs() {
   local files
   mapfile -d '' files < <(list_files "${pathspecs[$1]:-}")
   [ "${#files[@]}" -gt 0 ] || return
+  files+=(${binaries[$1]:-}) # The patterns expand here, after the build.
   {
     echo "${CC:-} ${CXX:-} ${CXXFLAGS:-} $UID"
     [ -n "${ignores_python[$1]:-}" ] || echo .venv/lib/*/site-packages/*.dist-info
     sha256sum -- "${files[@]}" && stat --format=%a -- "${files[@]}" && dpkg-query --show
-  } | sha256sum
+  } | sha256sum | cut -d ' ' -f 1
 } 2>/dev/null
 
 # choose [STAGE...] takes these stages, or else all those of the tiers in GRADWIRE_TEST_TIERS.
@@ -61,6 +67,10 @@ choose() {
   done
   rm -rf "$logs"
   mkdir -p "$logs" "$GRADWIRE_CI_CACHE/passed" || exit
+  trap conclude EXIT
+  trap 'exit 129' HUP
+  trap 'exit 130' INT
+  trap 'exit 143' TERM
 }
 
 # It prints the machine's idle time and its whole CPU time so far, in ticks.
@@ -78,19 +88,21 @@ idle_percent() {
 }
 
 run_stage() {
-  local name=$1 began=$SECONDS record=$GRADWIRE_CI_CACHE/passed/$1 hash result=FAILED ticks
+  local name=$1 began=$SECONDS record hash result=FAILED ticks
+  echo "$began - - INTERRUPTED" >"$logs/$name.result"
   ticks=$(cpu_ticks)
   hash=$(hash_of_inputs "$name") || hash=
+  record=$GRADWIRE_CI_CACHE/passed/$name.$hash
   if [ -n "${needs[$name]}" ] && ! grep -qs 'passed$' "$logs/${needs[$name]}.result"; then
     result="NOT RUN: it needs ${needs[$name]}"
-  elif ((may_skip)) && [ -n "$hash" ] && grep -qsxF "$hash" "$record"; then
+  elif ((may_skip)) && [ -n "$hash" ] && [ -e "$record" ]; then
     result='skipped: it has passed with the same inputs'
   else
     flock "$logs" echo "=== $name: ${commands[$name]}"
     rm -f "$record"
     if bash -c "${commands[$name]}" </dev/null >"$logs/$name.log" 2>&1; then
       result=passed
-      if [[ -n $hash && $hash = "$(hash_of_inputs "$name")" ]]; then echo "$hash" >"$record"; fi
+      if [[ -n $hash && $hash = "$(hash_of_inputs "$name")" ]]; then touch "$record"; fi
     fi
   fi
   echo "$began $((SECONDS - began)) $(idle_percent "$ticks") $result" >"$logs/$name.result"
@@ -98,22 +110,21 @@ run_stage() {
   flock "$logs" cat "$logs/$name.log"
 }
 
-# run STAGE... runs those that are chosen, in turn, and goes on after a failure.
-run() {
+run_in_turn() {
   local name
   for name in "$@"; do
     if [ -n "${chosen[$name]:-}" ]; then run_stage "$name"; fi
   done
 }
 
-# start STAGE... does the same in the background, in a process group that ends with this script.
+# start STAGE... runs those that are chosen, in turn, and goes on after a failure. They run in the
+# background, in a process group that ends with this script.
 start() {
   set -m
-  run "$@" &
+  run_in_turn "$@" &
   running[$1]=$!
   set +m
 }
-trap 'for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null; done' EXIT
 
 # finish STAGE... waits for each `start` that began with one of these.
 finish() {
@@ -124,16 +135,34 @@ finish() {
   done
 }
 
+# run STAGE... starts these and waits for them.
+run() {
+  start "$@"
+  finish "$1"
+}
+
 # It prints the table of stages, and fails unless each chosen one has passed or was skipped.
 summarize() {
   local name began seconds idle result verdict=passed row='%-13s %8s %8s %8s  %s\n'
   printf "\n$row" stage 'start, s' 'time, s' 'idle, %' result
   for name in "${names[@]}"; do
     [ -n "${chosen[$name]:-}" ] || continue
-    read -r began seconds idle result <"$logs/$name.result" || began=- seconds=- idle=- result='NOT RUN'
+    read -r began seconds idle result 2>/dev/null <"$logs/$name.result" ||
+      began=- seconds=- idle=- result='NOT RUN'
+    [ "$result" != INTERRUPTED ] || seconds=$((SECONDS - began))
     printf "$row" "$name" "$began" "$seconds" "$idle" "$result"
     [[ $result = passed || $result = skipped* ]] || verdict=FAILED
   done
   printf "$row" total 0 "$SECONDS" "$(idle_percent "$first_ticks")" "$verdict"
   [ "$verdict" = passed ]
+}
+
+# However the script ends, this stops the stages that still run, and leaves the table.
+conclude() {
+  local status=$? pid
+  trap '' HUP INT TERM
+  for pid in "${running[@]}"; do kill -- "-$pid" && wait "$pid"; done 2>/dev/null
+  summarize >"$logs/summary.txt" || ((status)) || status=1
+  cat "$logs/summary.txt"
+  exit "$status"
 }

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # scripts/test.sh [PART...] runs those tests of the release build whose tiers GRADWIRE_TEST_TIERS
 # lists, by default "quick,slow". Each test belongs to one of these parts:
-#   cpp         the C++ tests, except the simulator
+#   cpp         the C++ tests, except those of the simulator and of MPI
 #   simulator   tests/simulator
 #   python      the Python tests that are in no part below
 #   torch       tests/python/torch, except the tests of the parts below
-#   pages       the tests that are marked `pages`
+#   pages       the tests that are marked `pages`, but not `mpi`
+#   mpi         the C++ tests named mpi_*, and the other Python tests that are marked `mpi`
+#   mpi-pages   the tests that are marked both `mpi` and `pages`
 #   realtime    the tests that are marked `realtime`; they count as slow, and run one at a time
 # The part `asan` repeats the C++ tests in the build of that name, and runs only if it is named.
 set -uo pipefail
@@ -57,13 +59,23 @@ if [ $# = 0 ]; then
   run_realtime
 fi
 for part in "$@"; do
+  # CI skips the other parts after a change to MPI's code, so the tests' helpers refuse them that code.
+  [[ $part = mpi* ]] && unset GRADWIRE_TEST_WITHOUT_MPI || export GRADWIRE_TEST_WITHOUT_MPI=1
   case $part in
-    cpp) run_ctest release --exclude-regex simulator ;;
-    simulator) run_ctest release --tests-regex simulator ;;
+    cpp) run_ctest release --exclude-regex 'simulator|^mpi_' ;;
+    simulator) run_ctest release --tests-regex simulator --exclude-regex '^mpi_' ;;
     asan) run_ctest asan ;;
-    python) run_pytest -m "not realtime and not pages" --ignore tests/python/torch ;;
-    torch) run_pytest -m "not realtime and not pages" tests/python/torch ;;
-    pages) run_pytest -m "not realtime and pages" $(files_with pages) ;;
+    python) run_pytest -m "not realtime and not pages and not mpi" --ignore tests/python/torch ;;
+    torch) run_pytest -m "not realtime and not pages and not mpi" tests/python/torch ;;
+    pages) run_pytest -m "not realtime and pages and not mpi" $(files_with pages) ;;
+    mpi)
+      run_ctest release --tests-regex '^mpi_'
+      run_pytest -m "not realtime and not pages and mpi" $(files_with mpi)
+      ;;
+    mpi-pages)
+      files=$(comm -12 <(files_with mpi) <(files_with pages))
+      run_pytest --numprocesses 0 -m "not realtime and pages and mpi" $files
+      ;;
     realtime) run_realtime ;;
     *) refuse "part '$part'" ;;
   esac

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from skips import check_marked_mpi
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
@@ -28,6 +29,7 @@ needs_mpi = pytest.mark.skipif(not LIBRARIES[0].exists(), reason="needs a build 
 
 
 def _run(*command, **options):
+    check_marked_mpi()
     words = list(map(str, command))
     done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
     assert done.returncode == 0, f"{words}\n{done.stdout}\n{done.stderr}"

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from skips import needs_program
+from skips import check_marked_mpi, needs_program
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build" / "release"))
@@ -50,6 +50,7 @@ def run(command: list[str], **options: object) -> str:
 
 
 def install(prefix: Path) -> Path:
+    check_marked_mpi()
     if not (BUILD / "CMakeCache.txt").exists():
         pytest.skip("no build to install: run `make build`")
     run(["cmake", "--install", str(BUILD), "--prefix", str(prefix)])

@@ -21,6 +21,12 @@ def needs_program(name):
         pytest.skip(f"needs the program {name}")
 
 
+def check_marked_mpi():
+    """Call this before using gradwire's library or headers for MPI, or installing them."""
+    if os.environ.get("GRADWIRE_TEST_WITHOUT_MPI"):
+        pytest.fail("this test needs the marker `mpi`, or CI would skip it when that code changes")
+
+
 def fail_if_unexpected(report):
     """Turn the report of a skip into a failure, if CI should have had what the test lacks."""
     if report.skipped and not hasattr(report, "wasxfail"):

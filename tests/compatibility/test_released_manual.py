@@ -122,6 +122,7 @@ def prefix(tmp_path_factory):
     return install(tmp_path_factory.mktemp("prefix"))
 
 
+@pytest.mark.mpi  # An installation includes that library.
 @pytest.mark.parametrize(
     "page",
     [
@@ -177,6 +178,7 @@ def test_a_script_runs(manual, name, tmp_path):
     )
 
 
+@pytest.mark.mpi
 @needs_mpi
 def test_the_calls_over_mpi_give_the_means(manual, prefix, tmp_path):
     (tmp_path / "job.cc").write_text(released.with_blocks(manual, WITH_MPI))
@@ -217,6 +219,7 @@ def accuracies_in(text):
     return [float(number) for number in re.findall(r"(?m)(?:^ *|accuracy )([\d.]+)%", text)]
 
 
+@pytest.mark.mpi
 @needs_mpi
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not os.path.isdir(IMAGES), reason="needs the data set Fashion-MNIST")
@@ -242,6 +245,7 @@ def test_the_c_and_cxx_examples_build_and_run(manual, prefix):
     assert min(accuracies) > 30  # Guessing gives 10%.
 
 
+@pytest.mark.mpi
 @needs_mpi
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not os.path.isdir(IMAGES), reason="needs the data set Fashion-MNIST")

@@ -29,6 +29,7 @@ def test_attach_resumes_with_the_settings_of_the_release(release, name, tmp_path
     training.check_resumes(training.train_attached, folder, run)
 
 
+@pytest.mark.mpi
 @libtorch_program.needs_mpi
 @training.each_recording(training.AVERAGER)
 def test_the_averager_resumes_with_the_settings_of_the_release(averager, release, name, tmp_path):

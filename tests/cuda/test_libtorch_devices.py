@@ -3,6 +3,7 @@
 import sys
 
 import libtorch_program
+import pytest
 
 #: The stand-in enters a process when it imports torch, so Python hosts the C++ tests.
 HOST = """
@@ -12,6 +13,7 @@ sys.exit(ctypes.CDLL(sys.argv[1]).main(len(words), (ctypes.c_char_p * (len(words
 """
 
 
+@pytest.mark.mpi
 @libtorch_program.needs_mpi
 def test_the_cxx_tests_pass_on_a_device_that_lags(tmp_path):
     library = libtorch_program.build(tmp_path / "tests.so", "-shared")

@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 
 import pytest
@@ -15,15 +16,37 @@ case "$0 $*" in $FAILS) echo "the stub fails"; exit 1;; esac
 INSTALLS_EXTRAS = """
 case "$*" in *integrations*) mkdir -p .venv/lib/python/site-packages/peft-1.dist-info;; esac
 """
+#: Like a compiler, it makes each binary from its sources, without their comments.
+BUILDS = """
+link() {
+  file=$1 && shift && mkdir -p "$(dirname "$file")"
+  find "$@" -type f ! -name '*.md' -exec grep -Hv '^//' {} + 2>/dev/null | sort >"$file"
+}
+core=$(find src -mindepth 1 -maxdepth 1 ! -name mpi ! -name nccl)
+case "$*" in
+  "release gradwire_product "*)
+    for name in libgradwire.a libgradwire_files.a; do link build/release/$name $core; done
+    link build/release/libgradwire_mpi.a src/mpi include
+    link build/release/libnccl-net-gradwire.so src/base src/nccl
+    link build/release/gradwire $core cli
+    link python/gradwire/_core.abi3.so $core python/bindings;;
+  "release all "*)
+    link build/release/tests/gradwire_tests $core src/nccl tests/cpp
+    link build/release/tests/gradwire_simulator src/base src/nccl tests/simulator
+    link build/release/tests/mpi_test $core src/mpi tests/mpi;;
+esac
+"""
 PROGRAMS = [
     *("bin/make", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
     *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda")),
 ]
-ALWAYS = {"packages", "setup", "build", "extras", "test", "lint", "docs"}
+ALWAYS = {"packages", "setup", "build", "test-build", "extras", "test", "lint", "docs"}
 CPP = {"asan-build", "asan", "tsan", "mpich", "slow-cpp", "simulator", "hardware"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime"]
-WITH_INPUTS = CPP | {*ALONE, "slow-python", "slow-torch", "pages"}
+MPI = {"mpi", "mpi-pages", "cuda-mpi"}
+FROM_SOURCES = {"asan-build", "asan", "tsan", "mpich"}
+WITH_INPUTS = CPP | MPI | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
 EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "cuda-old", "versions", "last-release"}
 EXHAUSTIVE |= {"fuzz", "bench", "demo"}
@@ -42,14 +65,19 @@ def checkout(tmp_path):
     shutil.copy(ROOT / ".gitignore", root)
     for name in PROGRAMS:
         write(root / name, STUB)
+    write(root / "scripts/build.sh", STUB + BUILDS)
+    write(root / "src/base/first.cc", "code")
     subprocess.run(["git", "init", root], check=True, capture_output=True)
     return root
 
 
+def variables_for(root, fails=""):
+    return {"PATH": f"{root}/bin:{os.environ['PATH']}", "HOME": root.parent, "FAILS": fails}
+
+
 def ci(root, *arguments, fails="", code=0):
     """Return the stages by the first word of their results."""
-    env = {"PATH": f"{root}/bin:{os.environ['PATH']}", "HOME": root.parent, "FAILS": fails}
-    command = ["bash", root / ".ci/run", *arguments]
+    command, env = ["bash", root / ".ci/run", *arguments], variables_for(root, fails)
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100)
     assert (done.returncode, bool(done.stderr)) == (code, code == 2), done.stdout + done.stderr
     assert ("the stub fails" in done.stdout) == (code == 1)
@@ -96,10 +124,78 @@ def test_a_fresh_clone_keeps_the_passes_of_a_checkout_that_has_the_extras(checko
 @pytest.mark.slow
 def test_a_change_to_the_product_reruns_every_stage_that_can_run_it(checkout):
     ci(checkout)
-    layers = ["nccl", "transport", "lossless", "methods", "store", "new_layer"]
-    for folder in ["include/gradwire", "cli", *(f"src/{layer}" for layer in layers)]:
-        assert after_editing(checkout, f"{folder}/a.h") == WITH_INPUTS, folder
-    assert after_editing(checkout, "python/gradwire/a.py") == WITH_INPUTS - CPP
+    for name, readers in {
+        "src/base/a.h": WITH_INPUTS,
+        "src/new_layer/a.cc": WITH_INPUTS - {"simulator"},
+        "src/nccl/a.cc": WITH_INPUTS - {"hardware"},
+        "include/gradwire/a.h": WITH_INPUTS - {"slow-cpp", "simulator"},
+        "cli/a.cc": WITH_INPUTS - CPP,
+        "python/bindings/a.cc": WITH_INPUTS - CPP,
+        "python/gradwire/a.py": WITH_INPUTS - CPP,
+        "tests/cpp/a_test.cc": FROM_SOURCES | {"slow-cpp"},
+        "tests/simulator/a.cc": {"simulator"},
+        "tests/golden/a.gw": WITH_INPUTS,
+    }.items():
+        assert after_editing(checkout, name) == readers, name
+
+
+@pytest.mark.slow
+def test_a_change_to_mpi_or_libtorch_reruns_only_their_stages(checkout):
+    ci(checkout)
+    for name, readers in {
+        "src/mpi/transport/a.cc": MPI | {"tsan", "mpich"},
+        "include/gradwire/averager.h": MPI | {"tsan", "mpich"},
+        "tests/mpi/a_test.cc": {"mpi", "tsan", "mpich"},
+        "include/gradwire/libtorch/a.h": MPI,
+        "tests/libtorch/a.cc": MPI,
+        "tests/python/test_mpi_jobs.py": MPI,
+        "bench/mpi/rank.cc": MPI,
+        "examples/libtorch/main.cc": MPI,
+    }.items():
+        assert after_editing(checkout, name) == readers, name
+
+
+@pytest.mark.slow
+def test_a_change_that_leaves_the_binaries_alone_reruns_only_the_stages_that_compile(checkout):
+    ci(checkout)
+    assert after_editing(checkout, "src/base/first.cc", text="// new\ncode") == FROM_SOURCES
+    assert after_editing(checkout, "src/base/first.cc", text="code") == set()  # Both passes count.
+
+
+@pytest.mark.slow
+def test_no_pass_is_reused_if_a_binary_is_missing(checkout):
+    write(checkout / "scripts/build.sh", STUB)
+    ci(checkout)
+    assert ci(checkout)["skipped"] == FROM_SOURCES
+
+
+def files_with(pattern, *pathspecs):
+    if not (ROOT / ".git").exists():
+        pytest.skip("needs a clone")
+    command = ["git", "grep", "--untracked", "-lE", pattern, "--", *pathspecs]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert not done.stderr
+    return set(done.stdout.split()) - {"tests/python/test_ci.py"}
+
+
+def test_only_the_stages_for_mpi_get_its_code():
+    """The other stages leave that code out of their inputs."""
+    tests = "tests/*test_*.py"
+    marked = files_with(r"mark\.mpi\b", tests)
+    uses = r'gradwire_mpi|libtorch_program|"--install"|bench\.(mpi|libtorch|methods\.tensor_cost)'
+    assert files_with(uses, tests) <= marked
+    assert {name.split("/")[1] for name in marked} <= {"compatibility", "cuda", "python"}
+    assert not marked & files_with(r"mark\.realtime", tests)
+    assert not marked & files_with(r"mark\.pages", "tests/cuda")
+    whole = ["tests/python/test_mpi*", "tests/python/test_libtorch*"]
+    assert files_with("def test", *whole) == files_with(
+        r"^(pytestmark.*| +pytest.)mark\.mpi", *whole
+    )
+
+    folders = ["src", "cli", "include", "python", "fuzz", "hardware", "testbed", "tests/cpp"]
+    found = files_with('#include [<"](gradwire/(mpi|averager|libtorch)|mpi/)', *folders)
+    own = re.compile(r"src/mpi/|include/gradwire/(mpi\.h|averager\.h|libtorch(\.h|/))|.*\.md$")
+    assert [name for name in found if not own.match(name)] == []
 
 
 @pytest.mark.slow
@@ -109,9 +205,10 @@ def test_other_files_rerun_only_the_stages_that_read_them(checkout):
     unread += [f"{folder}/README.md" for folder in ("bench", "hardware", "tests/data")]
     assert after_editing(checkout, *unread) == set()
     for name, readers in {
-        "README.md": {"pages", "cuda-pages", "cuda-realtime"},
+        "README.md": {"pages", "mpi-pages", "cuda-pages", "cuda-realtime"},
         "src/README.md": {"pages"},
-        "docs/guide/integrations.md": {"pages", "integrations"},
+        "docs/guide/integrations.md": {"pages", "mpi-pages", "cuda-pages", "integrations"},
+        "docs/guide/mpi.md": {"pages", "mpi-pages"},
         "hardware/ans/tables.h": {"hardware"},
     }.items():
         assert after_editing(checkout, name) == readers, name
@@ -163,6 +260,26 @@ def test_a_failed_build_stops_only_the_stages_that_need_it(checkout):
         "arm",
         "fuzz",
     }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_an_interrupted_run_stops_its_stages_and_prints_the_table(checkout, number):
+    os.mkfifo(pipe := checkout.parent / "pipe")
+    write(checkout / "hardware/test.sh", f'#!/bin/sh\nexec sleep 100 >"{pipe}"')
+    command = ["env", "--default-signal", "bash", checkout / ".ci/run", "hardware", "realtime"]
+    env = variables_for(checkout)
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as run:
+        with pipe.open() as held:  # It opens when the stage begins, and ends with the stage.
+            run.send_signal(number)
+            held.read()
+        output = run.communicate()[0]
+    assert run.returncode == 128 + number
+    table = (checkout / "build/ci/summary.txt").read_text()
+    assert output.endswith(table)
+    for row in (r"build( +\d+){3}  passed", r"hardware( +\d+){2} +-  INTERRUPTED"):
+        assert re.search(row, table)
+    assert re.search(r"realtime( +-){3}  NOT RUN\n(.*\n)*total( +\d+){3}  FAILED", table)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from pages import Snippet, install, run, run_page, snippets
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
+pytestmark = pytest.mark.mpi  # An installation includes that library.
 
 
 @pytest.fixture(scope="module")

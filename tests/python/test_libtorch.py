@@ -11,7 +11,7 @@ from compatibility import releases, training
 from libtorch_program import run_tests
 from ranks import run_ranks, successes
 
-pytestmark = [pytest.mark.slow, libtorch_program.needs_mpi]
+pytestmark = [pytest.mark.slow, pytest.mark.mpi, libtorch_program.needs_mpi]
 
 RUNS = [
     *((spec, kind) for spec in ("dgc", "topk", "powersgd") for kind in ("sgd", "adamw")),

@@ -11,6 +11,8 @@ from skips import needs_program
 from bench.libtorch import results
 from testbed import ROOT
 
+pytestmark = pytest.mark.mpi
+
 
 def output_of(**hashes):
     """Contender i takes i + 1 times as long as the first, and ten times that in one step."""

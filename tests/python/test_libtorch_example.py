@@ -21,6 +21,7 @@ VARIABLES = OPEN_MPI | {"OMP_NUM_THREADS": "1", "VIRTUAL_ENV": sys.prefix}
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.mpi,
     pytest.mark.timeout(1200),  # The compiler takes a minute or two of CPU time.
     pytest.mark.skipif(not any(BUILD.glob("libgradwire_mpi.*")), reason="needs a build with MPI"),
     pytest.mark.skipif(not any(IMAGES.glob("*.gz")), reason="needs the data set Fashion-MNIST"),

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from ranks import run_ranks, successes
 
-pytestmark = [pytest.mark.slow, libtorch_program.needs_mpi]
+pytestmark = [pytest.mark.slow, pytest.mark.mpi, libtorch_program.needs_mpi]
 
 SPECS = ["topk", "dgc", "dgc(warmup=0)", "powersgd"]
 LOOPS = list(enumerate(list(itertools.product(SPECS, ["sgd", "adamw"])) * 4))

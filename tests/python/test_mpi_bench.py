@@ -9,7 +9,7 @@ from skips import needs_program
 from testbed import ROOT
 
 BUILD = ROOT / "build/release"
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.mpi]
 
 
 @pytest.fixture

@@ -54,7 +54,7 @@ int main(int, char** argv) {
 }
 """
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.mpi]
 
 
 @pytest.fixture(scope="module")

@@ -29,6 +29,7 @@ OPEN_MPI = {
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.mpi,
     pytest.mark.skipif(not any(BUILD.glob("libgradwire_mpi.*")), reason="needs a build with MPI"),
     pytest.mark.skipif(not any(IMAGES.glob("*.gz")), reason="needs the data set Fashion-MNIST"),
 ]
