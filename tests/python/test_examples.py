@@ -27,7 +27,9 @@ def programs(prefix: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = shutil.copytree(EXAMPLES, tmp_path_factory.mktemp("copy") / "examples")
     configure = ["cmake", "-S", str(source), "-B", str(folder), f"-DCMAKE_PREFIX_PATH={prefix}"]
     run(configure)
-    run(["cmake", "--build", str(folder)])
+    targets = ["c_round_trip", "cpp_round_trip"]  # test_mpi_train.py builds the largest one.
+    targets += ["mpi_average"] if any(prefix.glob("lib*/**/libgradwire_mpi.*")) else []
+    run(["cmake", "--build", str(folder), "--target", *targets])
     return folder
 
 

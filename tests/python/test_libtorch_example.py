@@ -45,7 +45,8 @@ def project(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def train(project):
-    options = [f"-DCMAKE_PREFIX_PATH={project}/prefix"]
+    # LibTorch does the work, so optimizing the example would only take time.
+    options = [f"-DCMAKE_PREFIX_PATH={project}/prefix", "-DCMAKE_BUILD_TYPE=None"]
     if shutil.which("ccache"):
         options.append("-DCMAKE_CXX_COMPILER_LAUNCHER=ccache")
     run("cmake", "-S", project / "source", "-B", project / "build", *options)
