@@ -119,7 +119,8 @@ if(TARGET gradwire_mpi)
     ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library
     LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library
     RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT library)
-  install(FILES include/gradwire/mpi.h include/gradwire/averager.h include/gradwire/libtorch.h
+  install(FILES include/gradwire/mpi.h include/gradwire/mpi_allreduce.h
+                include/gradwire/averager.h include/gradwire/libtorch.h
           DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)
   install(DIRECTORY include/gradwire/libtorch DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire
           COMPONENT library)

@@ -55,9 +55,9 @@ gradwire_precede_conda_mpi(mpi_test)
 target_compile_options(mpi_test PRIVATE $<$<CONFIG:Release>:-Og>)
 target_compile_definitions(mpi_test PRIVATE XXH_NO_INLINE_HINTS=1) # -Og rejects them
 set(gradwire_averager_test_sources ${gradwire_mpi_test_sources})
-list(FILTER gradwire_averager_test_sources INCLUDE REGEX "/(averager[^/]*|interposed|main)\\.cc$")
-# The averager and its tests under ThreadSanitizer, for scripts/test_tsan.sh. Its thread shares the
-# rest of the library with no other, so that stays uninstrumented.
+list(FILTER gradwire_averager_test_sources INCLUDE REGEX "/(algorithms_test|averager[^/]*|interposed|main)\\.cc$")
+# The tests of the averager and the algorithms under ThreadSanitizer, for scripts/test_tsan.sh. The
+# averager's thread shares the rest of the library with no other, so that stays uninstrumented.
 if(NOT GRADWIRE_SANITIZE)
   add_executable(mpi_tsan_test EXCLUDE_FROM_ALL ${gradwire_mpi_sources}
                                                 ${gradwire_averager_test_sources})
@@ -68,6 +68,7 @@ if(NOT GRADWIRE_SANITIZE)
   target_compile_options(mpi_tsan_test PRIVATE -fsanitize=thread -Og -g1)
   target_link_options(mpi_tsan_test PRIVATE -fsanitize=thread)
   target_link_libraries(mpi_tsan_test PRIVATE gradwire::gradwire gradwire_internal MPI::MPI_CXX
+                                              gradwire_tensor_maker
                                               GTest::gmock GTest::gtest ${CMAKE_DL_LIBS})
 endif()
 # The same under Debian's MPICH, for scripts/test_mpich.sh. The rest of the library calls no MPI.
@@ -84,7 +85,8 @@ if(GRADWIRE_MPICH_INCLUDE_DIR AND GRADWIRE_MPICH_LIBRARY)
   target_compile_definitions(mpi_mpich_test PRIVATE MPICH_SKIP_MPICXX XXH_NO_INLINE_HINTS=1)
   target_compile_options(mpi_mpich_test PRIVATE -Og)
   target_link_libraries(mpi_mpich_test PRIVATE gradwire::gradwire gradwire_internal GTest::gmock
-                                               GTest::gtest ${GRADWIRE_MPICH_LIBRARY} ${CMAKE_DL_LIBS})
+                                               gradwire_tensor_maker GTest::gtest
+                                               ${GRADWIRE_MPICH_LIBRARY} ${CMAKE_DL_LIBS})
 endif()
 # Open MPI: tests may run as root, on fewer cores than ranks, without a network. It leaks by
 # design, which LeakSanitizer would report.
@@ -106,6 +108,15 @@ foreach(ranks 1 2 3 4 12)
   set_tests_properties(
     mpi_test_${ranks} PROPERTIES TIMEOUT 300 RUN_SERIAL ON
                                  ENVIRONMENT "${gradwire_mpi_environment}")
+endforeach()
+foreach(ranks 5 6 7 8)
+  add_test(NAME mpi_test_algorithms_${ranks}
+           COMMAND ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} ${ranks} ${MPIEXEC_PREFLAGS}
+                   $<TARGET_FILE:mpi_test> ${MPIEXEC_POSTFLAGS} --gtest_brief=1
+                   --gtest_filter=Algorithms.GiveTheSameBits*)
+  set_tests_properties(
+    mpi_test_algorithms_${ranks} PROPERTIES TIMEOUT 300 RUN_SERIAL ON LABELS slow
+                                            ENVIRONMENT "${gradwire_mpi_environment}")
 endforeach()
 add_test(NAME mpi_test_serialized
          COMMAND ${MPIEXEC_EXECUTABLE} ${MPIEXEC_NUMPROC_FLAG} 2 ${MPIEXEC_PREFLAGS}

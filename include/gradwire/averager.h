@@ -94,6 +94,20 @@ struct AveragerStats {
   std::uint64_t sent_bytes = 0;      ///< They include headers and `resync`.
   std::uint64_t original_bytes = 0;  ///< This is a rank's share of an uncompressed ring all-reduce.
   double wait_seconds = 0;           ///< This is the communication that overlap has not hidden.
+  Algorithm algorithm = Algorithm::none;  ///< This is how the last successful step was exchanged.
+  double link_bytes_per_s = 0;            ///< "auto" measures it, unless all ranks share memory.
+};
+
+/// The averager's own buffer for the gradients. Any copy keeps the memory alive.
+template <typename Value>
+class SharedBuffer : public std::span<Value> {
+ public:
+  SharedBuffer(std::shared_ptr<void> memory, std::size_t bytes)
+      : std::span<Value>(static_cast<Value*>(memory.get()), bytes / sizeof(Value)),
+        memory_(std::move(memory)) {}
+
+ private:
+  std::shared_ptr<void> memory_;
 };
 
 /// Host memory of the caller, such as a std::vector<float>, with a value for each trained element.
@@ -130,6 +144,9 @@ class GradientAverager {
   /// `spec` names a method, such as "hhuff" or "dgc". List the parameters in the order of the
   /// forward pass. Throws Error(transport) and names the difference if the ranks' arguments differ.
   GradientAverager(MPI_Comm comm, std::string_view spec, std::vector<ParameterInfo> parameters);
+  /// The same with the spec "auto", which is lossless, and compresses only where that saves time.
+  GradientAverager(MPI_Comm comm, std::vector<ParameterInfo> parameters)
+      : GradientAverager(comm, "auto", std::move(parameters)) {}
   /// Fails a step that has begun, because the other ranks wait for it.
   ~GradientAverager();
   GradientAverager(GradientAverager&&) noexcept;
@@ -143,6 +160,12 @@ class GradientAverager {
   std::size_t bytes() const noexcept;
   /// Returns the byte of the buffer at which a trained parameter starts.
   std::size_t offset(std::size_t parameter) const;
+  /// Returns a buffer of that size, at first of zeros, which the node's other ranks can map. If all
+  /// pass theirs to a step, they add their gradients in place. Each call returns the same one.
+  template <typename Value = float>
+  SharedBuffer<Value> shared_buffer() {
+    return {own_buffer(), bytes()};
+  }
 
   /// Describes the optimizer of all parameters, or of one. Call it before the first step and after
   /// each change, alike on all ranks.
@@ -162,8 +185,8 @@ class GradientAverager {
   void average(FlatBuffer gradients, std::optional<std::uint64_t> samples = {});
 
   /// Begins a step that overlaps with the backward pass. Until `finish`, a thread of the averager
-  /// calls MPI, so the caller may do that only under MPI_THREAD_MULTIPLE. Below
-  /// MPI_THREAD_SERIALIZED there is no such thread, and `finish` does all the work.
+  /// calls MPI, so the caller may do that only under MPI_THREAD_MULTIPLE. If MPI allows no
+  /// such thread, `finish` does all the work.
   void begin(FlatBuffer gradients, std::optional<std::uint64_t> samples = {});
   /// Hands over one parameter's part of the buffer until `finish`. Any thread may call it. With
   /// `is_used` false, the values count only if another rank has used the parameter.
@@ -280,6 +303,8 @@ class GradientAverager {
   std::vector<std::uint8_t> save_seen(std::span<const SeenGradient> left) const;
 
  private:
+  std::shared_ptr<void> own_buffer();
+
   class State;
   std::unique_ptr<State> state_;
 };

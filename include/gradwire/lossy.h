@@ -18,6 +18,7 @@ namespace gradwire {
 
 namespace exchange {
 struct LossyParameters;  // of the library itself
+struct NodeStages;
 }
 
 /// True for a spec that names a lossy method, whatever its parameters, or has a rule that does;
@@ -343,6 +344,7 @@ class LossyBucket {
   std::optional<MeanPiece> take_mean(std::span<std::uint8_t> buffer);
 
  private:
+  friend struct exchange::NodeStages;
   struct State;
   std::unique_ptr<State> state_;
 };

@@ -1,5 +1,5 @@
-// All-reduces over MPI, in MPI's order of arguments: exact, in a stated order, compressed on the
-// way; and means by a lossy method. Of the component `mpi`: find_package(gradwire COMPONENTS mpi),
+// All-reduces over MPI, in MPI's order of arguments: exact, in a stated order, compressed where
+// that pays; and means by a lossy method. Of the component `mpi`: find_package(gradwire COMPONENTS mpi),
 // target gradwire::mpi. See docs/guide/mpi.md.
 #pragma once
 
@@ -19,16 +19,18 @@
 
 namespace gradwire::mpi {
 
-/// The collective algorithm; results are bit-identical.
+/// How the values travel between ranks that share no memory; results are bit-identical.
 enum class Route : std::uint8_t {
-  automatic = 0,     ///< gather_merge for two ranks, two_shot for more
+  automatic = 0,     ///< two_shot for more than two ranks, and for large uncoded calls
   two_shot = 1,      ///< shards to owners, which add them, and sums back
   gather_merge = 2,  ///< every rank sends everything to all others
 };
 
 /// The same on all ranks, except for `compress.threads`.
 struct Options {
-  /// An unset level is 0, or 2 if you choose `coder`, `tables`, `zeros` or `pairs`.
+  /// By default a call is coded, at level 0, only where that saves time. With a level it is always
+  /// coded, and so it is at level 2 if you choose `coder`, `tables`, `zeros` or `pairs`. With
+  /// Coder::stored it never is.
   /// `threads` code pieces in parallel. They include the caller's, which alone calls MPI.
   CompressOptions compress = {};
   bool mean = false;  ///< the mean over ranks instead of the sum
@@ -42,6 +44,20 @@ struct Options {
   std::uint32_t piece_elements = 65536;  ///< elements that are encoded and sent at a time
   /// Elements of one exchange; larger buffers take several, one after the other.
   std::uint64_t split_elements = std::uint64_t{1} << 30;
+};
+
+/// What an all-reduce has done with the values. All give the same bits.
+enum class Algorithm : std::uint8_t {
+  none = 0,           ///< There were none.
+  in_vote = 1,        ///< They were few, and travelled with the comparison of the ranks' calls.
+  shared_memory = 2,  ///< All ranks are on one node, and have added them there.
+  direct = 3,         ///< They were sent uncoded.
+  coded = 4,          ///< They were compressed.
+};
+
+/// What this rank has sent. `groups` is empty unless the call was coded.
+struct AllreduceStats : ExchangeStats {
+  Algorithm algorithm = Algorithm::none;
 };
 
 /// How long a rank waits or polls without any progress before it throws Error(transport), which
@@ -65,11 +81,11 @@ class Request {
   /// Does what can be done without waiting: at most a few pieces are encoded, or one message is
   /// decoded. True once the result is in the buffer, or throws as wait() does.
   bool test();
-  /// Returns when the result is in the buffer on all ranks. Throws Error, the same on all ranks,
+  /// Returns when the result is in the buffer. Throws Error, the same on all ranks,
   /// when one has failed; the buffer is then of no use.
   void wait();
   /// What this rank has sent so far.
-  const ExchangeStats& stats() const noexcept;
+  const AllreduceStats& stats() const noexcept;
 
  private:
   friend class Starter;
@@ -84,13 +100,13 @@ class Request {
 /// call that one of them could fix, `transport` where calls differ, `corrupt` for damage on the
 /// way. Only a timeout, a call before MPI_Init, or with no intracommunicator, throws on its own
 /// rank alone. The first call on a communicator duplicates it, which all ranks wait for.
-ExchangeStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count,
+AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count,
                         MPI_Datatype datatype,  ///< MPI_FLOAT or MPI_DOUBLE
                         MPI_Op op,              ///< MPI_SUM
                         MPI_Comm comm, const Options& options = {});
 
 /// The same for DType::bf16 and f16, which MPI has no name for, and f32 and f64.
-ExchangeStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype, MPI_Op op,
+AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype, MPI_Op op,
                         MPI_Comm comm, const Options& options = {});
 
 /// The same without waiting; buffers are the library's until the request is done. Calls of one
@@ -118,7 +134,7 @@ LocalGroup local_group(MPI_Comm comm, std::string_view spec,
 /// threw. Errors are those of all ranks, as above: `invalid_argument` too for a gradient that is
 /// not finite, `transport` where methods, tensors, steps or `keep` differ. After an error the
 /// bucket has been reset. The mean may include momentum: see LossyState::momentum.
-ExchangeStats allreduce(LossyBucket& bucket, void* data, MPI_Comm comm,
+AllreduceStats allreduce(LossyBucket& bucket, void* data, MPI_Comm comm,
                         const LossyStep& facts = {});
 /// The same without waiting; the bucket, its state and `data` stay until the request is done.
 [[nodiscard]] Request iallreduce(LossyBucket& bucket, void* data, MPI_Comm comm,

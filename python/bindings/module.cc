@@ -5,6 +5,7 @@
 #include "base/threads/cores.h"
 #include "bindings.h"
 #include "gradwire/gradwire.h"
+#include "training/link.h"
 #include "transport/nccl_encryption.h"
 
 NB_MODULE(_core, module) {
@@ -12,6 +13,10 @@ NB_MODULE(_core, module) {
   module.doc() = "Bindings of the C++ library; use the package gradwire instead.";
   module.def("version", &gradwire_version);
   module.def("usable_cores", &gradwire::usable_cores, nanobind::arg("ranks") = 1);
+  module.def("coding_pays", [](double link_s, double coding_s, double size_fraction) {
+    return gradwire::training::coding_pays(
+        {.link_s = link_s, .coding_s = coding_s, .size_fraction = size_fraction, .competes = true});
+  });
   module.def("available_memory", &gradwire::available_memory);
   module.def("is_disabled", &gradwire::is_disabled);
   module.def("environment_warnings", &gradwire::environment_warnings);

@@ -15,6 +15,7 @@
 #include "exchange/lossy/local_group.h"
 #include "methods/locked_exchange.h"
 #include "methods/row_slice.h"
+#include "methods/node_stages.h"
 #include "methods/state.h"
 
 namespace gradwire {
@@ -354,6 +355,28 @@ std::unique_ptr<Exchange> LossyBucket::reduce_scatter(std::span<std::uint8_t> da
   if (s.is_summed)
     fail(ErrorKind::invalid_argument, "reduce_scatter: the local group must not be is_summed");
   return s.start_in_place(true, data, step, facts);
+}
+
+const exchange::Topology* exchange::NodeStages::topology_of(const LossyBucket& bucket) {
+  const LossyBucket::State& s = *bucket.state_;
+  return s.topology && !s.is_summed ? &*s.topology : nullptr;
+}
+
+std::span<const BucketMember> exchange::NodeStages::members_of(const LossyBucket& bucket) {
+  return bucket.state_->members;
+}
+
+DType exchange::NodeStages::dtype_of(const LossyBucket& bucket) { return bucket.state_->dtype; }
+
+std::unique_ptr<Exchange> exchange::NodeStages::reduce_sums(LossyBucket& bucket,
+                                                            std::span<std::uint8_t> data,
+                                                            std::uint32_t step,
+                                                            const LossyStep& facts) {
+  LossyBucket::State& s = *bucket.state_;
+  const std::scoped_lock lock(s.shared.mutex);
+  exchange::check_keep(facts.keep);
+  s.begin_step(data.data(), false);
+  return s.start(false, {}, step, facts);
 }
 
 std::vector<double> LossyBucket::mean_norms() {

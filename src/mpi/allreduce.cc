@@ -1,39 +1,52 @@
-// The functions of gradwire/mpi.h.
+// The all-reduces of gradwire/mpi.h, gradwire/mpi_allreduce.h, and local_group.
+#include "gradwire/mpi_allreduce.h"
 
+#include "base/formatted.h"
 #include "base/never_destroyed.h"
-#include "mpi/channel.h"
+#include "exchange/exact/settings.h"
+#include "mpi/collectives/local_group.h"
+#include "mpi/control/allreduce_call.h"
+#include "mpi/control/channel.h"
+#include "mpi/control/comparison.h"
+#include "mpi/control/lossy_call.h"
 
 namespace gradwire::mpi {
 
 struct Request::State {
-  std::shared_ptr<Channel> channel;
-  std::shared_ptr<Operation> operation;
-  ExchangeStats stats;  ///< a copy, since another thread may advance the operation
-
-  State(std::shared_ptr<Channel> on, std::shared_ptr<Operation> of)
-      : channel(std::move(on)), operation(std::move(of)) {}
-  ~State();
+  explicit State(MPI_Comm comm) : channel(Channel::of(comm)) {}
+  ~State() {
+    if (call && !is_finalized()) channel->wait(*call);
+  }
   State(const State&) = delete;
   State& operator=(const State&) = delete;
+  State(State&&) = delete;
+  State& operator=(State&&) = delete;
 
-  bool is_over() { return channel->is_over(*operation, stats); }
-  void finish() {
-    channel->wait([this] { return is_over(); });
+  void start(std::unique_ptr<Task> task) {
+    channel->start(*task);
+    call = std::move(task);
   }
-};
 
-Request::State::~State() {
-  if (!is_finalized()) finish();
-}
+  std::shared_ptr<Channel> channel;
+  Options options;
+  std::unique_ptr<Task> call;
+  AllreduceStats stats;  ///< It is a copy, since another thread may advance the call.
+};
 
 /// Makes requests.
 class Starter {
  public:
-  template <typename... Given>
-  static Request start(MPI_Comm comm, Given&&... given) {
-    std::shared_ptr<Channel> channel = Channel::of(comm);
-    std::shared_ptr<Operation> operation = channel->start(make_call(std::forward<Given>(given)...));
-    return Request(std::make_unique<Request::State>(std::move(channel), std::move(operation)));
+  static Request start(MPI_Comm comm, const AllreduceCall::Arguments& arguments,
+                       const Options& options) {
+    auto state = std::make_unique<Request::State>(comm);
+    state->options = options;
+    state->start(std::make_unique<AllreduceCall>(arguments, state->options));
+    return Request(std::move(state));
+  }
+  static Request start(MPI_Comm comm, LossyBucket& bucket, void* data, const LossyStep& facts) {
+    auto state = std::make_unique<Request::State>(comm);
+    state->start(std::make_unique<LossyCall>(bucket, data, facts));
+    return Request(std::move(state));
   }
 };
 
@@ -45,57 +58,96 @@ Request& Request::operator=(Request&&) noexcept = default;
 
 bool Request::test() {
   if (!state_) return true;
-  if (!state_->is_over()) state_->channel->poll();
-  if (!state_->is_over()) return false;
-  if (state_->operation->error()) throw Error(*state_->operation->error());
+  if (!state_->call->is_over()) state_->channel->poll();
+  if (!state_->call->is_over()) return false;
+  if (state_->call->error()) throw Error(*state_->call->error());
   return true;
 }
 
 void Request::wait() {
   if (!state_) return;
-  state_->finish();
+  state_->channel->wait(*state_->call);
   test();
 }
 
-const ExchangeStats& Request::stats() const noexcept {
-  static const NeverDestroyed<ExchangeStats> kNone;
+const AllreduceStats& Request::stats() const noexcept {
+  static const NeverDestroyed<AllreduceStats> kNone;
   if (!state_) return *kNone;
-  state_->is_over();  // refreshes the copy
-  return state_->stats;
+  return state_->stats = state_->channel->stats_of(*state_->call);
 }
+
+namespace {
+
+AllreduceStats run_allreduce(MPI_Comm comm, const AllreduceCall::Arguments& arguments,
+                             const Options& options) {
+  const std::shared_ptr<Channel> channel = Channel::of(comm);
+  AllreduceCall call(arguments, options);
+  channel->run(call);
+  return call.stats();
+}
+
+}  // namespace
 
 Request iallreduce(const void* sendbuf, void* recvbuf, MPI_Count count, MPI_Datatype datatype,
                    MPI_Op op, MPI_Comm comm, const Options& options) {
-  return Starter::start(comm, Arguments{sendbuf, recvbuf, count, op, options}, datatype);
+  return Starter::start(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = datatype, .op = op}, options);
 }
 
 Request iallreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype, MPI_Op op,
                    MPI_Comm comm, const Options& options) {
-  return Starter::start(comm, Arguments{sendbuf, recvbuf, count, op, options}, dtype);
+  return Starter::start(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = dtype, .op = op}, options);
 }
 
-ExchangeStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, MPI_Datatype datatype,
-                        MPI_Op op, MPI_Comm comm, const Options& options) {
-  Request request = iallreduce(sendbuf, recvbuf, count, datatype, op, comm, options);
-  request.wait();
-  return request.stats();
+AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, MPI_Datatype datatype,
+                         MPI_Op op, MPI_Comm comm, const Options& options) {
+  return run_allreduce(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = datatype, .op = op}, options);
 }
 
-ExchangeStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype, MPI_Op op,
-                        MPI_Comm comm, const Options& options) {
-  Request request = iallreduce(sendbuf, recvbuf, count, dtype, op, comm, options);
-  request.wait();
-  return request.stats();
+AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype,
+                         MPI_Op op, MPI_Comm comm, const Options& options) {
+  return run_allreduce(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = dtype, .op = op}, options);
 }
 
 Request iallreduce(LossyBucket& bucket, void* data, MPI_Comm comm, const LossyStep& facts) {
   return Starter::start(comm, bucket, data, facts);
 }
 
-ExchangeStats allreduce(LossyBucket& bucket, void* data, MPI_Comm comm, const LossyStep& facts) {
+AllreduceStats allreduce(LossyBucket& bucket, void* data, MPI_Comm comm, const LossyStep& facts) {
   Request request = iallreduce(bucket, data, comm, facts);
   request.wait();
   return request.stats();
 }
 
+LocalGroup local_group(MPI_Comm comm, std::string_view spec,
+                       const std::vector<LossyTensor>& tensors) {
+  const std::shared_ptr<Channel> channel = Channel::of(comm);
+  std::optional<LossyState> method;
+  Comparison comparison("local_group", [&] {
+    std::string list;
+    for (const LossyTensor& tensor : tensors) {
+      exchange::count_elements({{.shape = tensor.shape}});  // All must hear of an invalid shape.
+      list += formatted("{} {} {}\n", tensor.name, joined(tensor.shape, "x"), tensor.exact);
+    }
+    return formatted("method {}\ntensors {}, hash {:016x}", method.emplace(spec, 0, 1).spec(),
+                     tensors.size(), hash64(bytes_of(list)));
+  });
+  channel->run(comparison);
+  const LossyState& state = method.value();  // NOLINT(*-optional-access): that has not thrown
+  return choose_group(state, tensors, channel->communicator().rank(),
+                      channel->communicator().nodes());
+}
+
 }  // namespace gradwire::mpi
+
+int gradwire_mpi_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype,
+                           MPI_Op op, MPI_Comm comm) {
+  using namespace gradwire::mpi;
+  if (op != MPI_SUM || !dtype_of(datatype) || !is_usable(comm))
+    return plain_allreduce(sendbuf, recvbuf, count, datatype, op, comm);
+  try {
+    allreduce(sendbuf, recvbuf, count, datatype, op, comm);
+    return MPI_SUCCESS;
+  } catch (...) {
+    return raise_error(comm, current_error());
+  }
+}

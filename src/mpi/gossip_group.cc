@@ -1,154 +1,155 @@
 // Only neighbors exchange messages, except that a rank that fails sends the cause to all.
 #include <algorithm>
 
-#include <fmt/format.h>
-
 #include "base/fail.h"
-#include "mpi/channel.h"
+#include "mpi/collectives/multiplexed.h"
+#include "mpi/control/channel.h"
+#include "mpi/control/comparison.h"
 
 namespace gradwire::mpi {
+namespace {
 
-class GossipGroup::State {
+/// A round has no vote, so that a rank waits for its neighbors alone.
+class GossipRound final : public Task {
  public:
-  explicit State(MPI_Comm comm)
-      : channel_(Channel::duplicate(comm)),
-        group_(channel_->group()),
-        streams_(group_.comm, group_.rank, group_.world),
-        multiplexer_(&plans_.multiplexer(group_)) {}
-
-  /// Throws the same error on all ranks.
-  void join(std::string_view spec, const std::vector<LossyTensor>& tensors,
-            const std::optional<Graph>& graph) {
-    identities_ = channel_->meet(make_call("gossip", [&] {
-      gossip_ = std::make_unique<Gossip>(spec, tensors, group_.rank, group_.world, graph);
-      neighbors_ = gossip_->neighbors();
-      return gossip_->agreement();
-    }));
-  }
-
-  ExchangeStats round(std::span<float> values) {
-    try {
-      if (!error_) run(values);
-    } catch (const std::exception& error) {
-      const Ending ending = ending_of(error);
-      note(group_.rank, ending);
-      streams_.send_to_all(Tag::end, ending.text());
-    }
-    if (error_) throw Error(*error_);
-    return exchange_->stats();
-  }
-
-  Gossip& gossip() { return *gossip_; }
-
-  /// MPI cannot cancel sends, so their buffers and communicator are never freed.
-  static void abandon(std::unique_ptr<State> state) { state.release()->gossip_.reset(); }
-
-  /// A neighbor may already have begun a round that this rank never makes.
-  bool may_have_transfers() const {
-    return error_ || std::ranges::any_of(
-                         neighbors_, [&](unsigned peer) { return streams_.is_receiving(peer); });
-  }
+  GossipRound(Gossip& gossip, std::span<float> values)
+      : gossip_(&gossip), values_(values), neighbors_(gossip.neighbors()) {}
 
  private:
-  using Clock = std::chrono::steady_clock;
+  std::string_view name() const override { return "gossip"; }
 
-  static Ending ending_of(const std::exception& error) {
-    const auto* ours = dynamic_cast<const Error*>(&error);
-    const ErrorKind kind = ours != nullptr ? ours->kind() : ErrorKind::limit;  // else memory
-    return {.cause = Ending::Cause::own, .kind = kind, .what = error.what()};
+  std::string awaited() const override {
+    std::vector<unsigned> silent = neighbors_;
+    std::erase_if(silent, [&](unsigned peer) { return !context_->exchanges.expects(peer); });
+    return formatted("rank {}", joined(silent.empty() ? neighbors_ : silent, ", "));
   }
 
-  void note(unsigned rank, const Ending& ending) {
-    error_.emplace(ending.kind, formatted("gossip: rank {}: {}", rank, ending.what));
-  }
-
-  /// `is_done` sets `moved_` to extend the deadline.
-  void wait_until(const std::function<bool()>& is_done,
-                  const std::function<std::string()>& awaited) {
-    auto last_progress = Clock::now();
-    for (unsigned idle_rounds = 0; !is_done();) {
-      if (std::exchange(moved_, false)) {
-        idle_rounds = 0;
-        last_progress = Clock::now();
-      } else if (Clock::now() - last_progress > timeout()) {
-        fail(ErrorKind::transport, "no answer from {} for {:g} s (see gradwire::mpi::set_timeout)",
-             awaited(), timeout().count());
-      } else if (!channel_->advance_others()) {
-        back_off(++idle_rounds);
-      }
+  Progress progress(ChannelState& state) override {
+    context_ = &state.context;
+    try {
+      if (!failure_ && exchange()) return round_->is_done() ? Progress::over : Progress::some;
+    } catch (const Broken&) {
+      throw;
+    } catch (...) {
+      const Error error = current_error();
+      FailureReport::abandon(*context_, error.kind(), error.what());
+      return fail_with({error.kind(), formatted("rank {}: {}", context_->communicator->rank(), error.what())});
     }
+    if (!failure_) failure_ = context_->streams.look_at_any(Tag::abandoned);
+    const auto error = failure_ ? FailureReport::read_abandonment(*context_, *failure_) : std::nullopt;
+    return error ? fail_with(*error) : Progress::none;
   }
 
-  std::string receive_text(const Arrived& arrived) {
-    std::optional<std::string> text;
-    const auto has_come = [&] {
-      text = streams_.receive_text(arrived);
-      return text.has_value();
-    };
-    wait_until(has_come, [&] { return formatted("rank {}", arrived.peer); });
-    return text.value_or("");
+  Progress fail_with(const Error& error) {
+    context_->exchanges.reset();
+    set_error(Error(error.kind(), formatted("gossip: {}", error.what())));
+    return Progress::over;
   }
 
-  void run(std::span<float> values) {
-    exchange_ = gossip_->round(values);
-    multiplexer_->start(*exchange_);
-    const auto is_over = [&] {
-      moved_ = advance();
-      return multiplexer_->next_finished() || hears_failure();
-    };
-    wait_until(is_over, [&] {
-      std::vector<unsigned> silent = neighbors_;
-      if (!exchange_->done())
-        std::erase_if(silent, [&](unsigned peer) { return !multiplexer_->expects(peer); });
-      return formatted("rank {}", joined(silent, ", "));
-    });
-  }
-
-  bool hears_failure() {
-    const std::optional<Arrived> arrived = streams_.look_at_any(Tag::end);
-    if (arrived) note(arrived->peer, Ending::parse(receive_text(*arrived)));
-    return arrived.has_value();
-  }
-
-  bool advance() {
-    bool moved = false;
+  bool exchange() {
+    if (!round_) {
+      context_->exchanges.forbid_forwarding();
+      round_ = std::make_unique<Multiplexed>(*context_, [this] {
+        std::vector<std::unique_ptr<Exchange>> made;
+        made.push_back(gossip_->round(values_));
+        return made;
+      });
+    }
+    bool moved = round_->progress();
+    moved |= context_->exchanges.progress(counters());
     for (const unsigned peer : neighbors_) {
-      if (const auto arrived = streams_.look(peer); arrived && arrived->tag == Tag::data)
-        streams_.receive(multiplexer_->post_receive(peer, arrived->bytes), *arrived);
-      for (; streams_.take_sent(peer); moved = true) multiplexer_->sent(peer);
-      for (; streams_.take_received(peer); moved = true) multiplexer_->received(peer);
-    }
-    moved = multiplexer_->progress() || moved;
-    if (const auto& error = exchange_->error()) throw Error(*error);
-    while (auto segment = multiplexer_->next_send()) {
-      const bool in_fragments = group_.sends_fragments_to(identities_[segment->peer]);
-      streams_.send(std::move(*segment), in_fragments);
+      const std::optional<Arrived> arrived = context_->streams.look(peer);
+      if (arrived && arrived->tag == Tag::data) {
+        context_->exchanges.receive(*arrived);
+        moved = true;
+      } else if (arrived && arrived->tag == Tag::farewell && context_->exchanges.expects(peer) &&
+                 !context_->streams.is_receiving(peer)) {
+        fail(ErrorKind::transport, "its neighbor {} has finished without making this round", peer);
+      }
     }
     return moved;
   }
 
-  std::shared_ptr<Channel> channel_;  ///< owns the private communicator
-  Group group_;
-  Plans plans_;
-  Streams streams_;
-  Multiplexer* multiplexer_;
-  std::vector<NodeIdentity> identities_;  ///< by rank
-  std::unique_ptr<Gossip> gossip_;
+  Gossip* gossip_;
+  std::span<float> values_;
   std::vector<unsigned> neighbors_;
-  std::unique_ptr<Exchange> exchange_;
-  std::optional<Error> error_;
-  bool moved_ = false;
+  Context* context_ = nullptr;
+  std::unique_ptr<Collective> round_;
+  std::optional<Arrived> failure_;
+};
+
+/// Tells the neighbors that no round follows, and drops their messages until they say the same.
+/// After a failure, messages may be left on any rank, so the channel is then never freed.
+class GossipFarewell final : public Task {
+ public:
+  explicit GossipFarewell(std::vector<unsigned> neighbors) : staying_(std::move(neighbors)) {}
+  void give_up(const Error& error) { set_error(error); }
+
+ private:
+  std::string_view name() const override { return "gossip"; }
+  std::string awaited() const override { return "its neighbors to finish"; }
+
+  Progress progress(ChannelState& state) override {
+    Streams& streams = state.context.streams;
+    if (streams.look_at_any(Tag::abandoned)) give_up({ErrorKind::transport, "a rank has failed"});
+    if (error()) return Progress::over;
+    if (!std::exchange(has_told_, true))
+      for (const unsigned peer : staying_) streams.send_text(peer, Tag::farewell, "");
+    std::erase_if(staying_, [&](unsigned peer) {
+      const std::optional<Arrived> arrived = streams.look(peer);
+      return arrived && arrived->tag != Tag::abandoned && streams.discard(*arrived) &&
+             arrived->tag == Tag::farewell;
+    });
+    return streams.is_quiet() && staying_.empty() ? Progress::over : Progress::none;
+  }
+
+  std::vector<unsigned> staying_;
+  bool has_told_ = false;
+};
+
+}  // namespace
+
+class GossipGroup::State {
+ public:
+  State(MPI_Comm comm, std::string_view spec, const std::vector<LossyTensor>& tensors,
+        const std::optional<Graph>& graph)
+      : channel_(Channel::open(comm)) {
+    const Communicator& communicator = channel_->communicator();
+    Comparison comparison("gossip", [&] {
+      gossip_ = std::make_unique<Gossip>(spec, tensors, communicator.rank(), communicator.world(), graph);
+      return gossip_->agreement();
+    });
+    channel_->run(comparison);
+    auto farewell = std::make_unique<GossipFarewell>(gossip_->neighbors());
+    farewell_ = farewell.get();
+    channel_->set_farewell(std::move(farewell));
+  }
+
+  ExchangeStats round(std::span<float> values) {
+    if (const std::optional<Error>& error = farewell_->error()) throw Error(*error);
+    GossipRound round(*gossip_, values);
+    try {
+      channel_->run(round);
+    } catch (const Error& error) {
+      farewell_->give_up(error);
+      throw;
+    }
+    return static_cast<const ExchangeStats&>(round.stats());
+  }
+
+  Gossip& gossip() { return *gossip_; }
+
+ private:
+  std::shared_ptr<Channel> channel_;
+  std::unique_ptr<Gossip> gossip_;
+  GossipFarewell* farewell_ = nullptr;  ///< The channel owns it.
 };
 
 GossipGroup::GossipGroup(MPI_Comm comm, std::string_view spec,
                          const std::vector<LossyTensor>& tensors, const std::optional<Graph>& graph)
-    : state_(std::make_unique<State>(comm)) {
-  state_->join(spec, tensors, graph);
-}
+    : state_(std::make_unique<State>(comm, spec, tensors, graph)) {}
 
-GossipGroup::~GossipGroup() {
-  if (state_->may_have_transfers()) State::abandon(std::move(state_));
-}
+GossipGroup::~GossipGroup() = default;
 
 ExchangeStats GossipGroup::round(std::span<float> values) { return state_->round(values); }
 Gossip& GossipGroup::state() noexcept { return state_->gossip(); }

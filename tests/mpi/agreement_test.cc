@@ -23,10 +23,11 @@ mpi::Request start_sum(std::vector<float>& values, MPI_Count count, MPI_Comm com
 }
 
 TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
-  const std::int64_t left = messages_left();
-  const std::int64_t texts = interposed().texts;
   const std::vector<LossyTensor> tensors{{.name = "w", .shape = {70, 70}}};
   for (const unsigned node : {0U, world_rank(), world_rank() / 2, world_rank() % 2}) {
+    finish_farewells();
+    const std::int64_t left = messages_left();
+    const std::int64_t texts = interposed().texts;
     const LabeledComm comm(std::to_string(node));
     for (const std::uint64_t count : {0, 1, 5000})
       Problem(DType::f32, count, {.order = SumOrder::rank, .piece_elements = 300}, 90)
@@ -39,17 +40,24 @@ TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
       LossyBucket bucket(state, 0, DType::f32, tensors, group);
       mpi::allreduce(bucket, values.data(), comm.get());
     }
-    mpi::GossipGroup(comm.get(), "choco", tensors).round(values);
+    mpi::GossipGroup group(comm.get(), "choco", tensors);
+    group.round(values);
+    EXPECT_EQ(interposed().texts, texts);
+    EXPECT_EQ(messages_left(), left);
   }
-  EXPECT_EQ(interposed().texts, texts);
-  EXPECT_EQ(messages_left(), left);
 }
 
 /// An all-reduce takes a trip for each level of a tree, and an all-gather connects all pairs.
 TEST(Agreement, VotesByAllReduceOnlyAmongMoreThanEightRanks) {
-  const int before = interposed().nonblocking_allreduces;
-  Problem(DType::f32, 10, {.mean = true}, 91).expect_right();
-  EXPECT_EQ(interposed().nonblocking_allreduces - before, world_size() > 8 ? 2 : 0);
+  const LabeledComm comm(std::to_string(world_rank()));
+  Problem(DType::f32, 10, {}, 91).expect_right(comm.get());
+  for (const int votes : {1, 2}) {  // Only a coded call can fail on the way.
+    const int reductions = interposed().nonblocking_allreduces;
+    const std::int64_t ballots = interposed().ballots;
+    Problem(DType::f32, 10, {.compress = votes == 2 ? kCoded : CompressOptions()}, 91).expect_right(comm.get());
+    EXPECT_EQ(interposed().nonblocking_allreduces - reductions, world_size() > 8 ? votes : 0);
+    EXPECT_EQ(interposed().ballots - ballots, world_size() > 8 ? 0 : votes * (world_size() - 1));
+  }
 }
 
 /// A rank that learns an outcome early starts the next call while others wait for the last one.
@@ -58,17 +66,18 @@ TEST(Agreement, KeepsQueuedSuccessesAndFailuresApart) {
   enum class Fault : std::uint8_t { none, invalid, different };
   using enum Fault;
   constexpr std::size_t kCalls = 60;
+  finish_farewells();
   const std::int64_t left = messages_left();
   const LabeledComm comm(std::to_string(world_rank() / 2));
   std::mt19937 random(world_size());
   std::vector<std::pair<Fault, unsigned>> faults;
-  std::vector<std::vector<float>> buffers(kCalls, std::vector<float>(2001, 1));
+  std::vector<std::vector<float>> buffers(kCalls, std::vector<float>(40001, 1));
   std::vector<mpi::Request> requests;
   for (std::vector<float>& buffer : buffers) {
     const auto fault = static_cast<Fault>(random() % 3);
     const auto culprit = static_cast<unsigned>(random() % world_size());
     faults.emplace_back(fault, culprit);
-    MPI_Count count = random() % 2 == 0 ? 1 : 2000;
+    MPI_Count count = random() % 2 == 0 ? 1 : 40000;
     if (world_rank() == culprit && fault != none) count = fault == invalid ? -1 : count + 1;
     requests.push_back(start_sum(buffer, count, comm.get()));
   }
@@ -95,7 +104,7 @@ TEST(Agreement, KeepsQueuedSuccessesAndFailuresApart) {
   EXPECT_EQ(messages_left(), left);
 }
 
-/// Only rank 0 has a short time-out. Without data, it has already voted on the outcome by then.
+/// Only rank 0 has a short time-out. The absent rank may still find all that its call needs.
 TEST(Agreement, TellsEveryRankWhichOneATimeoutHasWaitedFor) {
   if (world_size() < 3) GTEST_SKIP();
   const unsigned absent = world_size() / 2;
@@ -113,7 +122,9 @@ TEST(Agreement, TellsEveryRankWhichOneATimeoutHasWaitedFor) {
     if (world_rank() != absent) expect_error(ErrorKind::transport, words, [&] { request.wait(); });
     mpi::set_timeout(usual);
     MPI_Barrier(MPI_COMM_WORLD);
-    expect_error(ErrorKind::transport, words, [&] { start_sum(values, count, comm.get()).wait(); });
+    expect_error(ErrorKind::transport, words, [&] {
+      for (int call = 0; call < 2; ++call) start_sum(values, count, comm.get()).wait();
+    });
     MPI_Barrier(MPI_COMM_WORLD);
   }
 }

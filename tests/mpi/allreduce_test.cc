@@ -1,4 +1,5 @@
 // All-reduces over MPI give the bits of a plain loop over the ranks' values.
+#include "labeled_comm.h"
 #include "mpi_testing.h"
 
 namespace gradwire::testing {
@@ -43,38 +44,39 @@ TEST(Allreduce, CanAddInTheOrderOfGloo) {
 
 TEST(Allreduce, LetsShapesHelpAndLeavesTheBits) {
   const std::vector<BucketTensor> tensors = {{{60, 70}}, {{}}, {{0, 3}}, {{16, 4, 3, 3}}, {{95}}};
-  Problem(DType::bf16, 4872, {.tensors = tensors}, 4).expect_right();
+  Problem(DType::bf16, 4872, {.compress = kCoded, .tensors = tensors}, 4).expect_right();
 }
 
 TEST(Allreduce, SplitsLargeBuffers) {
   const std::vector<BucketTensor> tensors = {{{130, 100}}, {{5000}}, {{537}}};
   for (const std::uint64_t split : {2500, 4096, 18536}) {
-    Problem(DType::f32, 18537, {.split_elements = split}, 5).expect_right();
-    Problem(DType::bf16, 18537, {.mean = true, .tensors = tensors, .split_elements = split}, 6)
+    Problem(DType::f32, 18537, {.compress = kCoded, .split_elements = split}, 5).expect_right();
+    Problem(DType::bf16, 18537, {.compress = kCoded, .mean = true, .tensors = tensors, .split_elements = split}, 6)
         .expect_right();
   }
 }
 
 TEST(Allreduce, IsRightFromStepToStepWhateverTheSizesWereBefore) {
   for (std::uint64_t step = 0; step < 6; ++step) {
-    Problem(DType::bf16, 3000, {.piece_elements = 300}, 100 + step).expect_right();
-    Problem(DType::f32, 20000, {.split_elements = 7000}, 200 + step / 2).expect_right();
+    Problem(DType::bf16, 3000, {.compress = kCoded, .piece_elements = 300}, 100 + step).expect_right();
+    Problem(DType::f32, 20000, {.compress = kCoded, .split_elements = 7000}, 200 + step / 2).expect_right();
   }
 }
 
 TEST(Allreduce, IsRightWithMoreKindsOfCallsThanAreKept) {
   for (int round = 0; round < 2; ++round) {
     for (std::uint64_t count = 1; count <= 66; ++count)
-      Problem(DType::f32, count, {.route = Route::gather_merge}, count).expect_right();
+      Problem(DType::f32, count, {.compress = kCoded, .route = Route::gather_merge}, count).expect_right();
   }
 }
 
 TEST(Allreduce, CountsWhatItSends) {
-  const Problem problem(DType::f32, 10000, {.split_elements = 4000}, 8);
+  const Problem problem(DType::f32, 10000, {.compress = kCoded, .split_elements = 4000}, 8);
   Bytes buffer = problem.input;
   const ExchangeStats stats = problem.run(buffer.data());
   EXPECT_EQ(stats.to_owners.sent() > 0, world_size() > 1);
   EXPECT_EQ(stats.to_owners.original > 0, world_size() > 1);
+  if (world_size() == 1) return;
   ASSERT_EQ(stats.groups.size(), 1u);
   EXPECT_EQ(stats.groups[0].original, stats.to_owners.original + stats.from_owners.original);
   EXPECT_EQ(stats.groups[0].payload, stats.to_owners.payload + stats.from_owners.payload);
@@ -133,15 +135,20 @@ TEST(Iallreduce, IsCarriedToItsEndWhenItsRequestIsDropped) {
   EXPECT_TRUE(nothing.test());
 }
 
-TEST(Communicators, AreDuplicatedOnceAndFreedWithTheirOwner) {
+TEST(Communicators, AreDuplicatedInTheFirstCallAndFreedAfterTheirOwner) {
+  finish_farewells();
+  const int alive = interposed().duplicates - interposed().frees;
   MPI_Comm comm = MPI_COMM_NULL;
   MPI_Comm_split(MPI_COMM_WORLD, 0, 0, &comm);
   const int before = interposed().duplicates;
   for (std::uint64_t k = 0; k < 3; ++k) Problem(DType::f32, 100 + k, {}, k).expect_right(comm);
-  EXPECT_EQ(interposed().duplicates, before + 1);
-  const int frees = interposed().frees;
+  EXPECT_EQ(interposed().duplicates, before + 2);
   MPI_Comm_free(&comm);
-  EXPECT_EQ(interposed().frees, frees + 2) << "the user's and ours";
+  finish_farewells();
+  EXPECT_LE(interposed().duplicates - interposed().frees, alive + 2) << "the last may still wait";
+  const int frees = interposed().frees;
+  for (int round = 0; round < 10; ++round) finish_farewells();
+  EXPECT_GE(interposed().frees - frees, 88) << "30 of the user's, and two of ours for each";
 }
 
 TEST(Communicators, MayBeFreedBeforeARequestIsDone) {

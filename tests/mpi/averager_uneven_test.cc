@@ -204,7 +204,7 @@ TEST(AveragerHalves, AMeanThatFitsIsFiniteAndOtherMeansKeepTheirBits) {
   Bytes expected = halves;
   mpi::allreduce(MPI_IN_PLACE, expected.data(), count, DType::f16, MPI_SUM, MPI_COMM_WORLD,
                  {.mean = true});
-  for (std::size_t i = 0; i < count; i += 3) store_half(expected, i, 60000);
+  for (std::size_t i = 0; i < count; i += 3) EXPECT_EQ(F16::load(&expected[2 * i]), 60000);
 
   GradientAverager averager(MPI_COMM_WORLD, "hhuff",
                             {{.name = "w", .shape = {count}, .dtype = DType::f16}});

@@ -10,7 +10,10 @@ using ::testing::HasSubstr;
 
 bool is_last() { return world_rank() + 1 == world_size(); }
 
-void expect_usable() { Problem(DType::bf16, 2000, {.piece_elements = 100}, 50).expect_right(); }
+void expect_usable() {
+  Problem(DType::bf16, 2000, {.compress = kCoded, .piece_elements = 100}, 50).expect_right();
+  Problem(DType::f32, 10000, {}, 51).expect_right();
+}
 
 /// One call with other arguments on the last rank than on the others.
 template <typename Count, typename Type>
@@ -131,7 +134,7 @@ class Damage : public ::testing::TestWithParam<bool> {
   }
 
   Problem problem_{DType::f32, 3000,
-                   Options{.route = GetParam() ? mpi::Route::gather_merge : mpi::Route::two_shot,
+                   Options{.compress = kCoded, .route = GetParam() ? mpi::Route::gather_merge : mpi::Route::two_shot,
                            .piece_elements = 600 / std::max(world_size(), 4U),
                            .split_elements = 2000},
                    40};
@@ -159,7 +162,7 @@ TEST_P(Damage, OfALengthIsATransportErrorOnAllRanks) {
 /// Large messages wait for their receiver: one that has stopped must still take them.
 TEST_P(Damage, LeavesNoLargeMessageBehind) {
   const mpi::Route route = problem_.options.route;
-  problem_ = Problem(DType::f64, 200000, {.route = route, .piece_elements = 20000}, 41);
+  problem_ = Problem(DType::f64, 200000, {.compress = kCoded, .route = route, .piece_elements = 20000}, 41);
   run(1, [](Bytes& bytes) { bytes[100] ^= 1; }, ErrorKind::corrupt);
   run(0, [](Bytes& bytes) { bytes[0] ^= 1; }, ErrorKind::corrupt);
 }

@@ -63,6 +63,14 @@ std::vector<float> own_floats(std::size_t count) {
   return values;
 }
 
+/// No coder can shrink these.
+Bytes noise(std::size_t bytes) {
+  std::mt19937 random(world_rank());
+  Bytes values(bytes);
+  for (std::uint8_t& value : values) value = static_cast<std::uint8_t>(random());
+  return values;
+}
+
 class Fragments : public ::testing::Test {
  protected:
   void SetUp() override {
@@ -74,14 +82,25 @@ class Fragments : public ::testing::Test {
 };
 
 TEST_F(Fragments, CarryLosslessCallsOnlyBetweenNodes) {
-  const Problem problem(DType::f64, 160000,
-                        {.compress = {.coder = Coder::stored}, .order = SumOrder::rank}, 70);
+  Problem problem(DType::f64, 160000, {.compress = kCoded, .order = SumOrder::rank}, 70);
+  problem.input = noise(problem.input.size());
   expect_fragments_only_between_nodes([&](MPI_Comm comm) {
-    problem.expect_right(comm);  // The second call starts to send before its vote is counted.
     Bytes buffer = problem.input;
     problem.run(buffer.data(), comm);
     return buffer;
   });
+}
+
+TEST_F(Fragments, CarryUncodedCallsFromTheCallersBuffer) {
+  const LabeledComm comm(std::to_string(world_rank()));
+  const mpi::Options options{.compress = {.coder = Coder::stored}, .route = mpi::Route::gather_merge};
+  const Problem problem(DType::f32, 3 * kFragment / 4 + 1, options, 72);
+  Bytes result(problem.input.size());
+  const std::int64_t before = interposed().uncoded_sends;
+  mpi::allreduce(problem.input.data(), result.data(), problem.mpi_count(), MPI_FLOAT, MPI_SUM, comm.get(), options);
+  EXPECT_TRUE(result == problem.expected);
+  EXPECT_EQ(interposed().uncoded_sends - before, 4 * (world_size() - 1));
+  EXPECT_EQ(interposed().last_uncoded, &problem.input[3 * kFragment]);
 }
 
 TEST_F(Fragments, CarryLossyCallsOnlyBetweenNodes) {
@@ -106,16 +125,20 @@ TEST_F(Fragments, CarryGossipOnlyBetweenNodes) {
 }
 
 TEST_F(Fragments, BeginOneByteAboveTheLimit) {
-  // A stored message has 48 bytes of headers, and one more for each tensor.
+  // A message that has not shrunk has 48 bytes of headers, and one more for each tensor.
   const auto expect_lengths = [](std::size_t bytes, const Lengths& expected) {
     const std::size_t tensors = 2 - bytes % 2;
     const std::size_t count = (bytes - 48 - tensors) / 2;
-    mpi::Options options{.compress = {.coder = Coder::stored}, .route = mpi::Route::gather_merge};
+    mpi::Options options{.compress = kCoded, .route = mpi::Route::gather_merge};
     options.tensors.assign(tensors - 1, {.shape = {1}});
     options.tensors.push_back({.shape = {count - (tensors - 1)}});
     const LabeledComm comm(std::to_string(world_rank()));
     const Problem problem(DType::bf16, count, options, bytes);
-    auto sent = lengths_sent_by([&] { problem.expect_right(comm.get()); });
+    Bytes coded = noise(2 * count);
+    Bytes uncoded = coded;
+    auto sent = lengths_sent_by([&] { problem.run(coded.data(), comm.get()); });
+    mpi::allreduce(MPI_IN_PLACE, uncoded.data(), problem.mpi_count(), DType::bf16, MPI_SUM, MPI_COMM_WORLD);
+    EXPECT_TRUE(coded == uncoded);
     EXPECT_EQ(sent[(world_rank() + 1) % world_size()], expected);
   };
   expect_lengths(kFragment - 1, {kFragment - 1});
@@ -127,7 +150,7 @@ TEST_F(Fragments, BeginOneByteAboveTheLimit) {
 
 TEST_F(Fragments, ThatAreDamagedFailAllRanksAndLeaveNothingBehind) {
   const LabeledComm comm(std::to_string(world_rank()));
-  const mpi::Options options{.compress = {.coder = Coder::stored}, .piece_elements = 20000};
+  const mpi::Options options{.compress = kCoded, .piece_elements = 20000};
   const Problem problem(DType::f64, 160000, options, 71);
   for (std::uint64_t damaged = 0; damaged < 4; ++damaged) {
     tamper_with([&](unsigned to, std::uint64_t message, Bytes& bytes) {

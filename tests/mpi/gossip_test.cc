@@ -86,12 +86,26 @@ TEST(Gossip, AFailureReachesAllRanks) {
   MPI_Barrier(MPI_COMM_WORLD);
 }
 
+TEST(Gossip, ANeighborThatHasFinishedIsNoticed) {
+  if (world_size() == 1) return;
+  std::optional<mpi::GossipGroup> group(std::in_place, MPI_COMM_WORLD, "choco", gossiped());
+  std::vector<float> values = replica_of(world_rank());
+  group->round(values);
+  MPI_Barrier(MPI_COMM_WORLD);
+  if (world_rank() == 0) {
+    group.reset();
+  } else {
+    EXPECT_THAT(first_failure(*group, values), ::testing::HasSubstr("neighbor 0 has finished"));
+  }
+  MPI_Barrier(MPI_COMM_WORLD);
+}
+
 TEST(Gossip, ASilentNeighborTimesOut) {
   mpi::GossipGroup group(MPI_COMM_WORLD, "choco", gossiped());
   const auto usual = mpi::timeout();
   mpi::set_timeout(std::chrono::milliseconds(20));
   if (world_rank() != 0) {
-    EXPECT_THAT(first_failure(group, replica_of(1)), ::testing::HasSubstr("no answer from rank"));
+    EXPECT_THAT(first_failure(group, replica_of(1)), ::testing::HasSubstr("0.02 s waiting for rank"));
   }
   mpi::set_timeout(usual);
   MPI_Barrier(MPI_COMM_WORLD);

@@ -1,5 +1,6 @@
 // Calls of MPI, caught on their way by MPI's own profiling interface: they are counted, and
 // messages can be damaged as a link would.
+#include <array>
 #include <deque>
 #include <map>
 #include <thread>
@@ -14,6 +15,14 @@ constexpr int kDataTag = 2, kFragmentedTag = 16;  ///< docs/spec/exchange-protoc
 std::map<int, std::uint64_t>& messages() {
   static std::map<int, std::uint64_t> counts;
   return counts;
+}
+
+/// The library has one communicator for its streams, and one for ballots and uncoded values.
+bool is_stream(MPI_Comm comm) {
+  std::array<char, MPI_MAX_OBJECT_NAME> name{};
+  int length = 0;
+  PMPI_Comm_get_name(comm, name.data(), &length);
+  return std::string_view(name.data()) != "gradwire values";
 }
 
 void note_thread() {
@@ -42,6 +51,11 @@ int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int ta
               MPI_Request* request) {
   using namespace gradwire::testing;
   note_thread();
+  if (!is_stream(comm)) {
+    ++(tag == 0 ? interposed().ballots : interposed().uncoded_sends);
+    if (tag != 0) interposed().last_uncoded = data;
+    return PMPI_Isend(data, count, datatype, to, tag, comm, request);
+  }
   const bool is_text = tag != kDataTag && tag < kFragmentedTag;
   ++interposed().sends;
   if (is_text) ++interposed().texts;
@@ -57,7 +71,7 @@ int MPI_Isend(const void* data, int count, MPI_Datatype datatype, int to, int ta
 int MPI_Irecv(void* data, int count, MPI_Datatype datatype, int from, int tag, MPI_Comm comm,
               MPI_Request* request) {
   gradwire::testing::note_thread();
-  ++gradwire::testing::interposed().receives;
+  if (gradwire::testing::is_stream(comm)) ++gradwire::testing::interposed().receives;
   return PMPI_Irecv(data, count, datatype, from, tag, comm, request);
 }
 

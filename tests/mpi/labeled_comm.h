@@ -29,4 +29,14 @@ class LabeledComm {
   MPI_Comm comm_ = MPI_COMM_NULL;
 };
 
+/// A channel that has been dropped waits for its peers to do the same, and moves on only in later
+/// calls. This makes such calls until the earlier tests' channels are gone.
+inline void finish_farewells() {
+  for (int round = 0; round < 3; ++round) {
+    MPI_Barrier(MPI_COMM_WORLD);
+    float value = 0;
+    mpi::allreduce(MPI_IN_PLACE, &value, 1, MPI_FLOAT, MPI_SUM, LabeledComm("").get());
+  }
+}
+
 }  // namespace gradwire::testing

@@ -11,6 +11,7 @@ namespace {
 // NOLINTBEGIN(*-non-const-global-variables): the allocator has no other place for them
 std::atomic<bool> has_budget = false;
 std::atomic<std::int64_t> spare_bytes = 0;
+std::atomic<std::int64_t> allocations = 0;
 // NOLINTEND(*-non-const-global-variables)
 
 }  // namespace
@@ -18,6 +19,7 @@ std::atomic<std::int64_t> spare_bytes = 0;
 // NOLINTBEGIN(*-no-malloc, *-owning-memory): these are the allocator
 [[gnu::noinline]] void* operator new(std::size_t bytes) {
   if (has_budget && std::cmp_less(spare_bytes.load(), bytes)) throw std::bad_alloc();
+  ++allocations;
   void* const block = std::malloc(std::max<std::size_t>(bytes, 1));
   if (block == nullptr) throw std::bad_alloc();
   if (has_budget) spare_bytes -= static_cast<std::int64_t>(malloc_usable_size(block));
@@ -34,6 +36,20 @@ void operator delete(void* block, std::size_t /*bytes*/) noexcept { ::operator d
 
 namespace gradwire::testing {
 namespace {
+
+TEST(SmallCalls, AllocateNothingOnceWarm) {
+  if (world_size() > 8) GTEST_SKIP();
+  for (const unsigned label : node_labels()) {
+    const LabeledComm comm(std::to_string(label));
+    const Problem problem(DType::f32, 64, {.mean = true, .order = SumOrder::rank}, 95);
+    Bytes buffer = problem.input;
+    finish_farewells();
+    problem.run(buffer.data(), comm.get());
+    const std::int64_t before = allocations;
+    for (int call = 0; call < 20; ++call) problem.run(buffer.data(), comm.get());
+    EXPECT_EQ(allocations, before);
+  }
+}
 
 TEST(AveragerMemory, ARankThatRunsOutFailsAllRanksAlikeAndTheyGoOn) {
   if (world_size() == 1) GTEST_SKIP();

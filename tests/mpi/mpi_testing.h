@@ -7,6 +7,7 @@
 
 #include <atomic>
 #include <functional>
+#include <map>
 
 #include <gmock/gmock.h>
 
@@ -27,6 +28,49 @@ inline unsigned world_size() {
   return static_cast<unsigned>(size);
 }
 
+/// Returns the result in the order of the options. `nodes` has each rank's, and is empty for one.
+inline Bytes reference_on_nodes(DType dtype, const std::vector<Bytes>& inputs,
+                                const mpi::Options& options, const std::vector<unsigned>& nodes) {
+  const SumOrder order = options.order == SumOrder::node ? SumOrder::rank : options.order;
+  std::vector<std::vector<Bytes>> by_node;
+  std::map<unsigned, std::size_t> numbers;
+  for (std::size_t r = 0; r < nodes.size(); ++r) {
+    by_node.resize(std::max(by_node.size(), numbers.try_emplace(nodes[r], numbers.size()).first->second + 1));
+    by_node[numbers[nodes[r]]].push_back(inputs[r]);
+  }
+  std::vector<Bytes> terms = inputs;
+  if (options.order == SumOrder::node && by_node.size() > 1) {
+    // Negative zeros change no sum, and make the divisor the number of ranks.
+    Bytes zeros(inputs[0].size());
+    for (std::size_t at = element_size(dtype); at <= zeros.size(); at += element_size(dtype))
+      zeros[at - 1] = 0x80;
+    for (std::size_t k = 0; k < terms.size(); ++k)
+      terms[k] = k < by_node.size() ? reference(dtype, by_node[k], order, false) : zeros;
+  }
+  Bytes result = reference(dtype, terms, order, options.mean);
+  if (dtype != DType::f16 || !options.mean) return result;
+
+  // Means that are not finite are taken again in f32, and count if they are finite then.
+  using Half = Numbers<DType::f16>;
+  std::vector<std::size_t> again;
+  for (std::size_t i = 0; i < result.size() / 2; ++i)
+    if (!std::isfinite(Half::get(result, i))) again.push_back(i);
+  std::vector<Bytes> floats(inputs.size(), Bytes(4 * again.size()));
+  for (std::size_t r = 0; r < inputs.size(); ++r)
+    for (std::size_t k = 0; k < again.size(); ++k)
+      Numbers<DType::f32>::put(floats[r], k, Half::get(inputs[r], again[k]));
+  if (again.empty()) return result;
+  const Bytes means = reference_on_nodes(DType::f32, floats, options, nodes);
+  for (std::size_t k = 0; k < again.size(); ++k) {
+    const float mean = Half::round(Numbers<DType::f32>::get(means, k));
+    if (std::isfinite(mean)) Half::put(result, again[k], mean);
+  }
+  return result;
+}
+
+/// These options code every call, also within a node.
+inline constexpr CompressOptions kCoded{.level = 0};
+
 /// A buffer of this rank and what an all-reduce makes of it.
 struct Problem {
   DType dtype = DType::f32;
@@ -34,7 +78,8 @@ struct Problem {
   mpi::Options options = {};
   Bytes input = {}, expected = {};
 
-  Problem(DType type, std::uint64_t n, const mpi::Options& chosen, std::uint64_t seed)
+  Problem(DType type, std::uint64_t n, const mpi::Options& chosen, std::uint64_t seed,
+          const std::vector<unsigned>& nodes = {})
       : dtype(type), count(n), options(chosen) {
     std::vector<BucketTensor> tensors = options.tensors;
     if (tensors.empty()) tensors = {{{n}}};
@@ -42,15 +87,13 @@ struct Problem {
     for (unsigned r = 0; r < world_size(); ++r)
       inputs.push_back(draw_values(dtype, tensors, 1000 * seed + r));
     input = inputs[world_rank()];
-    // On one node, and with one rank on each, the order `node` must have the bits of `rank`.
-    const SumOrder order = options.order == SumOrder::node ? SumOrder::rank : options.order;
-    expected = reference(dtype, inputs, order, options.mean);
+    expected = reference_on_nodes(dtype, inputs, options, nodes);
   }
   MPI_Count mpi_count() const { return static_cast<MPI_Count>(count); }
   mpi::Request start(void* buffer, MPI_Comm comm = MPI_COMM_WORLD) const {
     return mpi::iallreduce(MPI_IN_PLACE, buffer, mpi_count(), dtype, MPI_SUM, comm, options);
   }
-  ExchangeStats run(void* buffer, MPI_Comm comm = MPI_COMM_WORLD) const {
+  mpi::AllreduceStats run(void* buffer, MPI_Comm comm = MPI_COMM_WORLD) const {
     return mpi::allreduce(MPI_IN_PLACE, buffer, mpi_count(), dtype, MPI_SUM, comm, options);
   }
   void expect_right(MPI_Comm comm = MPI_COMM_WORLD) const {
@@ -82,8 +125,11 @@ std::string common_error(ErrorKind kind, Function call) {
 /// What MPI was asked for, and what is to become of messages (interposed.cc).
 struct Interposed {
   std::atomic<int> duplicates{0}, frees{0};
-  /// Point-to-point messages. `texts` are the sends that carry no data.
+  /// Messages of the streams. `texts` are the sends that carry no data.
   std::atomic<std::int64_t> sends{0}, receives{0}, texts{0};
+  /// Sends on the other communicator, and where the last uncoded one has come from.
+  std::atomic<std::int64_t> ballots{0}, uncoded_sends{0};
+  std::atomic<const void*> last_uncoded{nullptr};
   /// Sends, receives, probes and tests that did not come from the main thread.
   std::atomic<int> calls_from_other_threads{0};
   std::atomic<int> nonblocking_allreduces{0};

@@ -1,5 +1,5 @@
 // Fragments are sent only where MPI has no choice of networks.
-#include "mpi/networks.h"
+#include "mpi/transport/networks.h"
 
 #include <algorithm>
 #include <cstdlib>
@@ -7,7 +7,7 @@
 
 #include "fake_interfaces.h"
 #include "labeled_comm.h"
-#include "mpi/streams.h"
+#include "mpi/transport/communicator.h"
 #include "mpi_testing.h"
 
 namespace gradwire::testing {

@@ -1,4 +1,4 @@
-// Calls use level 0 by default, and a program that has chosen a coding keeps it.
+// Calls have no level by default, and a program that has chosen a coding keeps it.
 #include <random>
 
 #include "gradwire/methods.h"
@@ -52,13 +52,13 @@ class Level : public ::testing::Test {
   }
 };
 
-TEST_F(Level, IsZeroUnlessACodingIsChosen) {
-  const std::uint64_t fastest = bytes_at_level(0);
-  EXPECT_GT(fastest, bytes_at_level(2));
-  EXPECT_EQ(bytes_sent({}), fastest);
-  EXPECT_EQ(bytes_sent({.piece_elements = 65536}), fastest);
-  EXPECT_EQ(bytes_after([](CompressOptions& options) { options.threads = 3; }), fastest);
-  EXPECT_EQ(bytes_after([](CompressOptions& options) { options.checksum = false; }), fastest);
+TEST_F(Level, ThatIsUnsetLeavesOpenWhetherACallIsCoded) {
+  const std::uint64_t uncoded = bytes_sent({.compress = {.coder = Coder::stored}});
+  EXPECT_GT(bytes_at_level(0), bytes_at_level(2));
+  EXPECT_NE(uncoded, bytes_at_level(0));
+  EXPECT_EQ(bytes_sent({}), uncoded);  // Within a node, coding never pays.
+  EXPECT_EQ(bytes_after([](CompressOptions& options) { options.threads = 3; }), uncoded);
+  EXPECT_EQ(bytes_after([](CompressOptions& options) { options.checksum = false; }), uncoded);
 }
 
 TEST_F(Level, IsTheOneThatIsNamed) {
@@ -76,19 +76,18 @@ TEST_F(Level, IsTheOneThatIsNamed) {
 }
 
 TEST_F(Level, IsNotSelectedByBracesOrTheBareSpec) {
-  const std::uint64_t expected = bytes_at_level(0);
+  const std::uint64_t expected = bytes_sent({});
   EXPECT_EQ(bytes_sent({.compress = {}}), expected);
   EXPECT_EQ(bytes_sent({.compress = {.threads = 2}}), expected);
   EXPECT_EQ(bytes_after([](CompressOptions& options) { options = {}; }), expected);
   EXPECT_EQ(bytes_sent({.compress = parse_method("lossless(threads=2)")}), expected);
-  EXPECT_EQ(bytes_sent({.compress = {.level = 0, .pairs = false}}), expected);
+  EXPECT_EQ(bytes_sent({.compress = {.level = 0, .pairs = false}}), bytes_at_level(0));
 }
 
 TEST_F(Level, IsTwoWhenOnlyAnOptionOfTheHigherLevelsIsAssigned) {
   const std::vector<Change> changes{
       [](CompressOptions& options) { options.coder = Coder::huffman; },
       [](CompressOptions& options) { options.coder = Coder::ans; },
-      [](CompressOptions& options) { options.coder = Coder::stored; },
       [](CompressOptions& options) { options.tables = Tables::dynamic; },
       [](CompressOptions& options) { options.tables = Tables::fixed; },
       [](CompressOptions& options) { options.tables = Tables::gennorm; },
@@ -106,10 +105,11 @@ TEST_F(Level, IsTwoWhenOnlyAnOptionOfTheHigherLevelsIsAssigned) {
   }
 }
 
-TEST_F(Level, MayBeUnsetOnOneRankAndZeroOnTheOthers) {
-  Problem problem(DType::f32, 5000, {.piece_elements = 700}, 80);
+TEST_F(Level, MustBeSetOnAllRanksOrNone) {
+  Problem problem(DType::f32, 5000, {}, 80);
   if (world_rank() != 0) problem.options.compress.level = 0;
-  problem.expect_right();
+  EXPECT_THAT(common_error(ErrorKind::transport, [&] { problem.expect_right(); }),
+              ::testing::HasSubstr("`level unset` on rank 0, `level 0` on rank 1"));
 }
 
 }  // namespace

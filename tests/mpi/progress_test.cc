@@ -41,7 +41,7 @@ class Progress : public ::testing::Test {
   std::chrono::duration<double> timeout_ = mpi::timeout();
   std::array<MPI_Comm, 2> comms_{};
   std::array<Bytes, 2> buffers_;
-  Problem problem_{DType::f32, 3000, {.piece_elements = 1500}, 60};
+  Problem problem_{DType::f32, 10000, {}, 60};
 };
 
 void poll_until_done(mpi::Request& request) {
@@ -112,9 +112,9 @@ TEST_F(Progress, TheFirstCallTimesOut) {
   }
   MPI_Barrier(MPI_COMM_WORLD);
   if (world_rank() == 0) {
-    mpi::Request request = start(0);  // completes the duplication that the others left pending
-    mpi::set_timeout(std::chrono::milliseconds(20));
-    expect_error(ErrorKind::transport, "waiting for rank 1", [&] { request.wait(); });
+    // It completes the duplication that the others left pending.
+    mpi::set_timeout(std::chrono::milliseconds(500));
+    expect_error(ErrorKind::transport, "first call", [&] { start(0).wait(); });
   }
   MPI_Barrier(MPI_COMM_WORLD);
 }

@@ -46,7 +46,7 @@ TEST_F(Threads, CodeAsManyPiecesAtOnceAsEachCallAsksFor) {
   if (world_size() == 1) GTEST_SKIP();
   for (const Route route : {Route::two_shot, Route::gather_merge}) {
     const LabeledComm comm("");
-    Problem problem(DType::f32, 20000, {.route = route, .piece_elements = 500}, 81);
+    Problem problem(DType::f32, 20000, {.compress = kCoded, .route = route, .piece_elements = 500}, 81);
     for (const int threads : {1, 3, 1, 4, 2}) {
       problem.options.compress.threads = threads;
       EXPECT_EQ(largest_batch(problem, comm.get()), threads);
@@ -55,6 +55,7 @@ TEST_F(Threads, CodeAsManyPiecesAtOnceAsEachCallAsksFor) {
 }
 
 TEST_F(Threads, AreStartedOnceAndOnlyForPiecesThatExist) {
+  if (world_size() == 1) GTEST_SKIP();
   if (!std::filesystem::exists("/proc/self/task")) GTEST_SKIP() << "needs /proc";
   const LabeledComm comm("");
   const auto started_by = [&](std::uint64_t count, int threads) {
@@ -95,7 +96,7 @@ TEST_F(Threads, MayDifferBetweenCallsAndRanks) {
 
 TEST_F(Threads, FollowAChangeOfTheRoundingDirection) {
   const LabeledComm comm("");
-  Problem problem(DType::f32, 200000, {.mean = true, .piece_elements = 2000}, 85);
+  Problem problem(DType::f32, 200000, {.compress = kCoded, .mean = true, .piece_elements = 2000}, 85);
   const auto mean = [&](int threads) {
     problem.options.compress.threads = threads;
     Bytes buffer = problem.input;

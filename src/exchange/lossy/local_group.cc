@@ -83,6 +83,10 @@ MeanRange shard_range(const BucketMember& member, std::uint64_t shard_elements, 
   };
 }
 
+void weigh_for_node(DType dtype, std::span<std::uint8_t> data, const Topology& topology) {
+  multiply(dtype, data, static_cast<double>(topology.count()) / topology.world());
+}
+
 class LocalGroupBucket::Stages final : public Rounds {
  public:
   Stages(LocalGroupBucket& owner, Step step, const LossyCall& call, const ExchangeFactory& method)
@@ -120,9 +124,8 @@ class LocalGroupBucket::Stages final : public Rounds {
   unsigned lane() const { return topology().local_rank(owner_->rank_); }
 
   void prepare(std::size_t round) override {
-    if (round == kSums) {  // The mean over the nodes is then that over the ranks.
-      multiply(work_.dtype, step_.data,
-               static_cast<double>(topology().count()) / topology().world());
+    if (round == kSums) {
+      weigh_for_node(work_.dtype, step_.data, topology());
     } else if (round <= kNodes && !joint_parts_.empty()) {
       advance_selection(round);
     }

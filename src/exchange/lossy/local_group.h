@@ -26,6 +26,9 @@ struct BucketMember {
 /// counts from the start of the tensor's shard.
 MeanRange shard_range(const BucketMember& member, std::uint64_t shard_elements, unsigned rank);
 
+/// Multiplies a rank's terms, so that the mean of the nodes' sums is that over the ranks.
+void weigh_for_node(DType dtype, std::span<std::uint8_t> data, const Topology& topology);
+
 class LocalGroupBucket {
  public:
   /// The members must outlive it.

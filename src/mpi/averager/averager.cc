@@ -2,6 +2,7 @@
 #include "gradwire/averager.h"
 
 #include "mpi/averager/checkpoint_folder.h"
+#include "mpi/averager/other_calls.h"
 #include "mpi/averager/state.h"
 
 namespace gradwire::mpi {
@@ -16,6 +17,8 @@ GradientAverager& GradientAverager::operator=(GradientAverager&&) noexcept = def
 bool GradientAverager::is_lossy() const noexcept { return state_->method().is_lossy(); }
 
 std::size_t GradientAverager::bytes() const noexcept { return state_->layout().bytes(); }
+
+std::shared_ptr<void> GradientAverager::own_buffer() { return state_->own_buffer(); }
 
 std::size_t GradientAverager::offset(std::size_t parameter) const {
   state_->layout().check_trained(parameter);
@@ -106,7 +109,7 @@ double GradientAverager::mean(double value, std::uint64_t samples) {
 }
 
 void GradientAverager::mean(std::span<double> values, std::uint64_t samples) {
-  state_->team("mean").mean(values, samples);
+  average_values(state_->ranks("mean"), values, samples);
 }
 
 std::optional<int> GradientAverager::join(FlatBuffer gradients) {
@@ -115,17 +118,17 @@ std::optional<int> GradientAverager::join(FlatBuffer gradients) {
 
 void GradientAverager::broadcast(std::string_view name, std::span<const FlatBuffer> parts,
                                  int root) {
-  state_->team("broadcast").broadcast(name, parts, root);
+  broadcast_parts(state_->ranks("broadcast"), name, parts, root);
 }
 
 std::vector<std::uint8_t> GradientAverager::broadcast_bytes(std::string_view name,
                                                             std::vector<std::uint8_t> bytes,
                                                             int root) {
-  return state_->team("broadcast").broadcast_bytes(name, std::move(bytes), root);
+  return broadcast_any_bytes(state_->ranks("broadcast"), name, std::move(bytes), root);
 }
 
 void GradientAverager::agree(std::string_view name, const std::function<std::string()>& work) {
-  state_->team("agree").agree(name, work);
+  state_->ranks("agree").agree(name, work);
 }
 
 void GradientAverager::set_options(std::vector<SharedOption> options) {
@@ -187,12 +190,12 @@ void GradientAverager::load_all(std::span<const std::vector<std::uint8_t>> saved
 void GradientAverager::save_checkpoint(const std::filesystem::path& folder,
                                        std::span<const std::uint8_t> model,
                                        std::span<const SeenGradient> left) {
-  write_checkpoint(state_->team("save_checkpoint"), folder, model, [&] { return save_seen(left); });
+  write_checkpoint(state_->ranks("save_checkpoint"), folder, model, [&] { return save_seen(left); });
 }
 
 std::optional<std::vector<std::uint8_t>> GradientAverager::load_checkpoint(
     const std::filesystem::path& folder) {
-  std::optional<Checkpoint> checkpoint = read_checkpoint(state_->team("load_checkpoint"), folder);
+  std::optional<Checkpoint> checkpoint = read_checkpoint(state_->ranks("load_checkpoint"), folder);
   if (!checkpoint) return std::nullopt;
   state_->load("load_checkpoint", checkpoint->job);
   return std::move(checkpoint->model);

@@ -7,6 +7,7 @@
 #include "base/fail.h"
 #include "base/hash.h"
 #include "gradwire/staging.h"
+#include "mpi/averager/other_calls.h"
 #include "store/system_calls.h"
 
 namespace gradwire::mpi {
@@ -126,22 +127,22 @@ Checkpoint parse_index(const fs::path& folder, Bytes bytes) {
 
 }  // namespace
 
-void write_checkpoint(Team& team, const fs::path& folder, ByteSpan model,
+void write_checkpoint(Membership& ranks, const fs::path& folder, ByteSpan model,
                       const std::function<Bytes()>& save) {
   const char* const name = "save_checkpoint";
-  const std::uint64_t generation = team.gather(name, [&](std::uint64_t& next) {
-    if (team.rank() != 0) return "";
+  const std::uint64_t generation = ranks.gather(name, [&](std::uint64_t& next) {
+    if (ranks.rank() != 0) return "";
     fs::create_directories(folder);
     for (const fs::directory_entry& entry : fs::directory_iterator(folder))
       if (const auto found = generation_of(entry.path())) next = std::max(next, *found + 1);
     return "";
   })[0];
-  const std::vector<std::uint64_t> hashes = team.gather(name, [&](std::uint64_t& hash) {
+  const std::vector<std::uint64_t> hashes = ranks.gather(name, [&](std::uint64_t& hash) {
     const Bytes state = save();
     hash = state_hash(state);
     // Another host may not see the new folder yet.
     fs::create_directories(folder);
-    const fs::path path = state_path(folder, generation, team.rank());
+    const fs::path path = state_path(folder, generation, ranks.rank());
     const staging::OpenFile file(
         staging::open_without_link(path, O_WRONLY | O_CREAT | O_TRUNC, kFileMode));
     if (!file) staging::fail_to_write(path, errno);
@@ -150,8 +151,8 @@ void write_checkpoint(Team& team, const fs::path& folder, ByteSpan model,
     staging::flush_folder(folder);
     return "";
   });
-  team.agree(name, [&] {
-    if (team.rank() != 0) return "";
+  ranks.agree(name, [&] {
+    if (ranks.rank() != 0) return "";
     staging::flush_folder(folder);
     for (std::size_t rank = 0; rank < hashes.size(); ++rank) {
       if (staging::status_of(state_path(folder, generation, rank))) continue;
@@ -164,18 +165,18 @@ void write_checkpoint(Team& team, const fs::path& folder, ByteSpan model,
   });
 }
 
-std::optional<Checkpoint> read_checkpoint(Team& team, const fs::path& folder) {
+std::optional<Checkpoint> read_checkpoint(Membership& ranks, const fs::path& folder) {
   const char* const name = "load_checkpoint";
   Bytes index;
-  const std::uint64_t exists = team.gather(name, [&](std::uint64_t& found) {
-    found = team.rank() == 0 && staging::status_of(folder / kIndexName) ? 1 : 0;
+  const std::uint64_t exists = ranks.gather(name, [&](std::uint64_t& found) {
+    found = ranks.rank() == 0 && staging::status_of(folder / kIndexName) ? 1 : 0;
     if (found != 0) index = read_whole_file(folder / kIndexName);
     return "";
   })[0];
   if (exists == 0) return std::nullopt;
-  index = team.broadcast_bytes(kIndexName, std::move(index), 0);
+  index = broadcast_any_bytes(ranks, kIndexName, std::move(index), 0);
   std::optional<Checkpoint> checkpoint;
-  team.agree(name, [&] {
+  ranks.agree(name, [&] {
     checkpoint = parse_index(folder, std::move(index));
     return "";
   });

@@ -7,12 +7,12 @@
 #include <filesystem>
 
 #include "mpi/averager/resharding.h"
-#include "mpi/averager/team.h"
+#include "mpi/control/membership.h"
 
 namespace gradwire::mpi {
 
 /// Collective. `save` returns this rank's state, and only rank 0's `model` counts.
-void write_checkpoint(Team& team, const std::filesystem::path& folder, ByteSpan model,
+void write_checkpoint(Membership& ranks, const std::filesystem::path& folder, ByteSpan model,
                       const std::function<Bytes()>& save);
 
 struct Checkpoint {
@@ -21,6 +21,6 @@ struct Checkpoint {
 };
 
 /// Collective. The states are read when they are asked for.
-std::optional<Checkpoint> read_checkpoint(Team& team, const std::filesystem::path& folder);
+std::optional<Checkpoint> read_checkpoint(Membership& ranks, const std::filesystem::path& folder);
 
 }  // namespace gradwire::mpi

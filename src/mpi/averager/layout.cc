@@ -10,13 +10,12 @@
 namespace gradwire::mpi {
 namespace {
 
-// Each bucket waits for the one before it and for its own vote, so on a link with latency there
-// should be few. But nothing overlaps with the bucket of the model's first layers, which is sent
-// last. So that one is small, and the others grow.
+// Nothing overlaps with the bucket of the model's first layers, which is sent last. So that one is
+// small, and the others grow.
 constexpr std::size_t kFirstBucketBytes = std::size_t{2} << 20U;
 constexpr std::size_t kBucketGrowth = 3;
 constexpr std::size_t kLargestBucketBytes = std::size_t{32} << 20U;
-/// A very large model gets larger buckets, so that Plans can keep the coding plans of them all.
+/// A very large model gets larger buckets, so that few are under way at once.
 constexpr std::size_t kMostLargeBuckets = 32;
 /// A tensor with this share of the model starts a bucket, so that it does not wait for the layers
 /// before it, whose gradients come later. Smaller ones are not worth a further bucket's latency.

@@ -97,9 +97,10 @@ void LossyMeans::begin_step(std::optional<double> loss_scale) {
 
 std::span<std::uint8_t> LossyMeans::values_of(std::size_t index, std::span<std::uint8_t> buffer) {
   const Bucket& bucket = layout_->buckets()[index];
-  if (buckets_.at(index).dtype == bucket.dtype) return bucket.part_of(buffer);
-  widened_.resize(bucket.bytes / element_size(bucket.dtype) * sizeof(float));
-  return widened_;
+  Coded& coded = buckets_.at(index);
+  if (coded.dtype == bucket.dtype) return bucket.part_of(buffer);
+  coded.widened.resize(bucket.bytes / element_size(bucket.dtype) * sizeof(float));
+  return coded.widened;
 }
 
 void LossyMeans::check_finite(std::size_t parameter, ByteSpan gradient) const {
@@ -113,7 +114,7 @@ void LossyMeans::check_finite(std::size_t parameter, ByteSpan gradient) const {
     fail(ErrorKind::invalid_argument, "{}: the gradient is not finite", info.name);
 }
 
-Call LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
+std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
                               std::span<const std::uint8_t> is_used, const Weighting& weighting) {
   const Bucket& bucket = layout_->buckets()[index];
   const bool is_widened = bucket.dtype == DType::f16 && (loss_scale_ || !weighting.is_even);
@@ -137,12 +138,10 @@ Call LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
     std::ranges::fill(values, 0);
   }
   loop_.begin_bucket(coded.tensors, idle);
-  // NOLINTNEXTLINE(*-optional-access): it is set above
-  return make_call(coded.bucket.value(), values.data(), {});
+  return values;
 }
 
-std::uint32_t LossyMeans::findings(std::size_t last) {
-  if (takes(last)) loop_.end_bucket(buckets_.at(last).tensors, {}, DType::f32);
+std::uint32_t LossyMeans::findings() const {
   const training::Findings own = loop_.findings();
   return (own.has_incoming_spike ? kSpikeFlag : 0) | (overflows_ ? kOverflowFlag : 0) |
          (own.confirms_scale ? kScaleFlag : 0);
@@ -150,7 +149,7 @@ std::uint32_t LossyMeans::findings(std::size_t last) {
 
 void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor) {
   const Bucket& bucket = layout_->buckets()[index];
-  const Coded& coded = buckets_.at(index);
+  Coded& coded = buckets_.at(index);
   const std::span<std::uint8_t> values = values_of(index, buffer);
   // Residuals of other steps must not be multiplied.
   if (!loop_.has_state()) weigh_elements(factor, coded.dtype, values);
@@ -170,6 +169,7 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, d
   } else if (coded.dtype != bucket.dtype) {
     convert_elements(values, coded.dtype, bucket.part_of(buffer), bucket.dtype);
   }
+  coded.widened = Bytes();
   for (const std::size_t t : coded.tensors)
     observer_.add_carried(t, layout_->part_of(buffer, parameters_[t]));
 }

@@ -7,7 +7,6 @@
 
 #include "mpi/averager/observer.h"
 #include "mpi/averager/weighting.h"
-#include "mpi/call.h"
 #include "training/spec.h"
 
 namespace gradwire::mpi {
@@ -30,13 +29,16 @@ class LossyMeans {
 
   void begin_step(std::optional<double> loss_scale);
   bool takes(std::size_t bucket) const { return buckets_.contains(bucket); }
-  /// Returns the call that averages such a bucket. Without a loss scale, it throws invalid_argument
+  // NOLINTNEXTLINE(*-optional-access): the constructor sets it
+  LossyBucket& bucket(std::size_t index) { return buckets_.at(index).bucket.value(); }
+  /// Returns the values that such a bucket averages. Without a loss scale, it throws invalid_argument
   /// for a gradient that is not finite and that the method would pass on without looking at it.
-  Call begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
+  std::span<std::uint8_t> begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
                     std::span<const std::uint8_t> is_used, const Weighting& weighting);
-  /// See Reducer.
-  std::uint32_t findings(std::size_t last);
+  /// See Reducer::end.
   void end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor);
+  /// Returns what this rank has found in the step's buckets, as flags.
+  std::uint32_t findings() const;
   /// Ends a step whose exchanges have succeeded. Returns why it fails nevertheless, if it does.
   std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
                               std::span<std::uint8_t> buffer);
@@ -60,6 +62,9 @@ class LossyMeans {
     LocalGroup group;
     std::optional<LossyBucket> bucket;
     DType dtype = DType::f32;  ///< The method sees the values in this.
+    /// During its exchange, this has an f16 bucket in f32, where its values neither underflow
+    /// without the loss scale nor overflow with their weight.
+    Bytes widened;
   };
 
   /// Makes the bucket anew if its dtype changes.
@@ -78,9 +83,6 @@ class LossyMeans {
   std::optional<double> loss_scale_;
   bool overflows_ = false;
   bool has_passed_nan_ = false;
-  /// It has an f16 bucket in f32, where its values neither underflow without the loss scale nor
-  /// overflow with their weight.
-  Bytes widened_;
 };
 
 }  // namespace gradwire::mpi

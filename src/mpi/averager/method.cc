@@ -6,7 +6,7 @@
 
 #include "base/fail.h"
 #include "methods/warnings.h"
-#include "mpi/local_group.h"
+#include "mpi/collectives/local_group.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -55,8 +55,6 @@ TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo>
     fail(ErrorKind::invalid_argument,
          "blockwise quantizes on the device, and so works only in Python; qgz does it on the host");
   }
-  if (spec_.is_auto())
-    advice_.warn("the spec auto measures the link only in Python; here it is the same as lossless");
   std::vector<std::string> names;
   for (const ParameterInfo& parameter : layout_.parameters()) names.push_back(parameter.name);
   spec_.bind_rules(names);

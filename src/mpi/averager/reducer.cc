@@ -1,74 +1,93 @@
 #include "mpi/averager/reducer.h"
 
 #include <algorithm>
+#include <random>
 
 #include "mpi/averager/elements.h"
+#include "mpi/collectives/lossy_allreduce.h"
 
 namespace gradwire::mpi {
 
-Call Reducer::begin(std::size_t index, std::span<std::uint8_t> buffer,
-                    std::span<const std::uint8_t> is_used, const Weighting& weighting) {
-  if (is_lossy(index)) return lossy_->begin_bucket(index, buffer, is_used, weighting);
+void Reducer::connect(const Communicator& communicator) {
+  for (const Bucket& bucket : layout_->buckets()) {
+    const Options options = lossless_options(bucket);
+    plans_.emplace_back(communicator, static_cast<std::uint32_t>(plans_.size()), sent_dtype(bucket),
+                        options.tensors, options);
+  }
+  if (!spec_->is_auto() || !CodingChoice::is_open(communicator, layout_->bytes())) return;
+  std::vector<float> values(8192);
+  std::ranges::generate(values, [random = std::minstd_rand(), normal = std::normal_distribution<float>()]() mutable {
+    return normal(random);
+  });
+  const DType dtype = sent_dtype(std::ranges::max(layout_->buckets(), {}, &Bucket::bytes));
+  Bytes made_up(values.size() * element_size(dtype));
+  convert_elements(bytes_of(values), DType::f32, made_up, dtype);
+  choice_.emplace(CodingCost(), /*competes=*/true).sample(communicator, dtype, made_up, 1);
+}
+
+const LossyBucket* Reducer::any_lossy_bucket() const {
+  for (std::size_t index = 0; index < plans_.size(); ++index)
+    if (is_lossy(index)) return &lossy_->bucket(index);
+  return nullptr;
+}
+
+bool Reducer::codes(const Link& link) const {
+  if (spec_->is_auto()) return choice_ && choice_->codes(link, layout_->bytes());
+  return spec_->is_lossy || spec_->compress.coder != Coder::stored;
+}
+
+Algorithm Reducer::algorithm(const Link& link) const { return plans_.front().algorithm(codes(link)); }
+
+std::size_t Reducer::copied_bytes(std::size_t index) const {
+  const Bucket& bucket = layout_->buckets()[index];
+  if (is_lossy(index)) return bucket.dtype == DType::f16 ? 2 * bucket.bytes : 0;
+  return bucket.dtype == DType::f16 || sent_dtype(bucket) != bucket.dtype ? plans_[index].bytes() : 0;
+}
+
+std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
+                                           std::span<std::uint8_t> buffer,
+                                           std::span<const std::uint8_t> is_used,
+                                           const Weighting& weighting) {
+  if (is_lossy(index)) {
+    const std::span<std::uint8_t> values = lossy_->begin_bucket(index, buffer, is_used, weighting);
+    return start_lossy(context, lossy_->bucket(index), values, {});
+  }
   const Bucket& bucket = layout_->buckets()[index];
   const std::span<std::uint8_t> data = bucket.part_of(buffer);
-  const DType dtype = sent_dtype(bucket);
-  if (bucket.dtype == DType::f16) {
+  HalfOverflows::Terms terms{.values = data, .dtype = bucket.dtype, .copy = {}};
+  if (bucket.dtype == DType::f16) {  // Its weighted values may already overflow.
     if (weighting.factor == 0) std::ranges::fill(data, 0);
-    copy_.assign(data.begin(), data.end());
+    terms = HalfOverflows::Terms::copy_of(context, data, weighting.factor);
   }
   weigh_elements(weighting.factor, bucket.dtype, data);
-  if (dtype == bucket.dtype) return lossless_call(bucket, dtype, data.data());
-  copy_.resize(bucket.bytes / element_size(bucket.dtype) * element_size(dtype));
-  convert_elements(data, bucket.dtype, copy_, dtype);
-  return lossless_call(bucket, dtype, copy_.data());
-}
-
-std::span<std::uint8_t> Reducer::sent_values(const Bucket& bucket, std::span<std::uint8_t> buffer) {
-  return sent_dtype(bucket) == bucket.dtype ? bucket.part_of(buffer) : copy_;
-}
-
-bool Reducer::needs_repair(std::size_t index, std::span<std::uint8_t> buffer) {
-  const Bucket& bucket = layout_->buckets()[index];
-  return !is_lossy(index) && sent_dtype(bucket) == DType::f16 &&
-         HalfOverflows::are_in(sent_values(bucket, buffer));
-}
-
-Call Reducer::begin_repair(std::size_t index, std::span<std::uint8_t> buffer,
-                           const Weighting& weighting) {
-  const Bucket& bucket = layout_->buckets()[index];
-  const ByteSpan data = bucket.part_of(buffer);
-  if (bucket.dtype == DType::f16)
-    return overflows_.begin(data, copy_, DType::f16, weighting.factor);
-  return overflows_.begin(copy_, data, bucket.dtype, 1);
-}
-
-void Reducer::end_repair(std::size_t index, std::span<std::uint8_t> buffer) {
-  overflows_.end(sent_values(layout_->buckets()[index], buffer));
+  const DType dtype = sent_dtype(bucket);
+  std::shared_ptr<Buffer> cast;
+  std::span<std::uint8_t> sent = data;
+  if (dtype != bucket.dtype) {
+    cast = context.scratch.take(plans_[index].bytes());
+    sent = {cast->data(), plans_[index].bytes()};
+    convert_elements(data, bucket.dtype, sent, dtype);
+  }
+  if (choice_ && choice_->wants_sample() && weighting.factor != 0)
+    choice_->sample(*context.communicator, dtype, sent, 1);
+  std::unique_ptr<Sequence> mean = plans_[index].start(
+      context, Buffers::in_place(sent),
+      codes(context.link) ? std::optional(effective_options(spec_->compress)) : std::nullopt, terms);
+  if (cast) mean->then([=, to = bucket.dtype, kept = cast] { convert_elements(sent, dtype, data, to); });
+  return mean;
 }
 
 void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const {
-  if (is_lossy(index)) {
-    lossy_->end_bucket(index, buffer, factor);
-    return;
-  }
   const Bucket& bucket = layout_->buckets()[index];
-  if (const DType dtype = sent_dtype(bucket); dtype != bucket.dtype)
-    convert_elements(copy_, dtype, bucket.part_of(buffer), bucket.dtype);
-  weigh_elements(factor, bucket.dtype, bucket.part_of(buffer));
+  is_lossy(index) ? lossy_->end_bucket(index, buffer, factor)
+                  : weigh_elements(factor, bucket.dtype, bucket.part_of(buffer));
 }
 
-Call Reducer::lossless_call(const Bucket& bucket, DType dtype, void* data) const {
+Options Reducer::lossless_options(const Bucket& bucket) const {
   Options options{.compress = spec_->compress, .mean = true};
   for (const std::size_t p : bucket.parameters)
     options.tensors.push_back({.shape = layout_->parameters()[p].shape});
-  const Arguments arguments{
-      .sendbuf = MPI_IN_PLACE,
-      .recvbuf = data,
-      .count = static_cast<MPI_Count>(bucket.bytes / element_size(bucket.dtype)),
-      .op = MPI_SUM,
-      .options = options,
-  };
-  return make_call(arguments, dtype);
+  return options;
 }
 
 DType Reducer::sent_dtype(const Bucket& bucket) const {

@@ -6,7 +6,7 @@
 #include "base/fail.h"
 #include "exchange/protocol/topology.h"
 #include "methods/row_slice.h"
-#include "mpi/local_group.h"
+#include "mpi/collectives/local_group.h"
 
 namespace gradwire::mpi {
 namespace {

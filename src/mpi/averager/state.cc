@@ -3,11 +3,15 @@
 #include <algorithm>
 #include <bit>
 #include <chrono>
+#include <cstring>
 #include <numeric>
 #include <system_error>
 
 #include "base/fail.h"
 #include "mpi/averager/elements.h"
+#include "mpi/averager/other_calls.h"
+#include "mpi/control/allreduce_call.h"
+#include "mpi/control/comparison.h"
 #include "training/nodes.h"
 
 namespace gradwire::mpi {
@@ -19,22 +23,51 @@ constexpr const char* kAveragerName = "GradientAverager";
 
 GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
                                std::vector<ParameterInfo> parameters)
-    : team_(comm, kAveragerName,
-            [&] {
-              method_ = std::make_unique<TrainingMethod>(spec, std::move(parameters));
-              return method_->describe();
-            }),
-      replicas_(layout()),
-      plain_bytes_(training::plain_bytes(training::Ring::of_nodes, team_.nodes(), team_.rank(),
+    : method_([&]() -> std::unique_ptr<TrainingMethod> {
+        try {
+          return std::make_unique<TrainingMethod>(spec, std::move(parameters));
+        } catch (const std::exception&) {
+          refusal_ = current_error();
+          return nullptr;
+        }
+      }()),
+      ranks_(comm, method_ ? layout().bytes() : 0),
+      replicas_(meet()),
+      plain_bytes_(training::plain_bytes(training::Ring::of_nodes, nodes(), ranks_.rank(),
                                          layout().bytes())),
       order_(layout().buckets().size()),
       is_used_(layout().parameters().size()),
-      has_several_nodes_(std::ranges::max(team_.nodes()) > 0) {
+      has_several_nodes_(std::ranges::max(nodes()) > 0) {
   std::iota(order_.rbegin(), order_.rend(), std::size_t{0});
-  team_.agree(kAveragerName, [&] {
-    method_->locate(team_.rank(), team_.nodes());
+  ranks_.agree(kAveragerName, [&] {
+    method_->locate(ranks_.rank(), nodes());
+    method_->reducer().connect(ranks_.channel().communicator());
     return "";
   });
+  if (CodingChoice* const choice = method_->reducer().choice()) {
+    Comparison measurement(kAveragerName, [] { return "the link"; }, choice);
+    ranks_.run(measurement);
+    stats_.link_bytes_per_s = 1 / ranks_.channel().state().context.link.byte_s;
+  }
+}
+
+const Layout& GradientAverager::State::meet() {
+  ranks_.agree(kAveragerName, [&] { return refusal_ ? throw Error(*refusal_) : method_->describe(); });
+  return layout();
+}
+
+std::shared_ptr<void> GradientAverager::State::own_buffer() {
+  if (buffer_) return buffer_;
+  const Communicator& communicator = ranks_.channel().communicator();
+  if (const auto& all = communicator.buffers(); !all.empty() && all[communicator.local_rank()]->allocate()) {
+    const std::shared_ptr<SharedSegment>& own = all[communicator.local_rank()];
+    return buffer_ = {own, own->bytes().data()};
+  }
+  constexpr std::align_val_t kAlignment{64};
+  buffer_ = {::operator new(layout().bytes(), kAlignment),
+             [](void* data) { ::operator delete(data, kAlignment); }};
+  std::memset(buffer_.get(), 0, layout().bytes());
+  return buffer_;
 }
 
 GradientAverager::State::~State() {
@@ -49,21 +82,21 @@ void GradientAverager::State::check_between_steps(const char* call) const {
   if (step_) fail(ErrorKind::invalid_argument, "{}: a step has begun; call finish first", call);
 }
 
-Team& GradientAverager::State::team(const char* call) {
+Membership& GradientAverager::State::ranks(const char* call) {
   check_between_steps(call);
   if (is_finalized()) fail(ErrorKind::invalid_argument, "{}: called after MPI_Finalize", call);
-  return team_;
+  return ranks_;
 }
 
 // --- a step ------------------------------------------------------------------------------------
 
 void GradientAverager::State::begin(FlatBuffer gradients, std::optional<std::uint64_t> samples,
                                     bool overlaps) {
-  team("begin");
+  ranks("begin");
   gradients_ = gradients.bytes();
   std::optional<Error> refusal;
   try {
-    if (std::exchange(needs_resync_, false) && !team_.has_joined()) {
+    if (std::exchange(needs_resync_, false) && !ranks_.has_joined()) {
       method_->advice().warn(
           "this method lets the ranks' weights drift apart; call resync after every step");
     }
@@ -75,31 +108,31 @@ void GradientAverager::State::begin(FlatBuffer gradients, std::optional<std::uin
     make_step(samples);
   }
   if (refusal) step_->fail(*refusal);
+  step_->start();
   if (!overlaps || !thread_) return;
-  const bool counts_samples = step_->counts_samples();
   thread_->lend(*step_);
-  if (counts_samples) thread_->wake();
+  if (step_->counts_samples()) thread_->wake();
 }
 
 void GradientAverager::State::make_step(std::optional<std::uint64_t> samples) {
   Bytes details{static_cast<std::uint8_t>(samples ? 1 : 0)};
   ByteWriter(details).bytes(method_->journal().bytes());
-  team_.announce(Team::Task::step, details);
+  ranks_.announce(Membership::Activity::step, details);
   step_ = std::make_unique<Step>(
-      layout(), method_->reducer(), team_, replicas_, gradients_,
+      layout(), method_->reducer(), ranks_, replicas_, gradients_,
       Step::Plan{
           .order = order_,
-          // Ranks that disagree on the best order would pay for comparing it in every step.
           .may_reorder = method_->allows_any_order() && std::has_single_bit(stats_.steps + 1),
+          .is_serial = !method_->allows_any_order(),
           .samples = samples,
       });
   method_->journal().clear();
 }
 
 void GradientAverager::State::start_thread() {
-  const char* reason = "MPI was not started by MPI_Init_thread with MPI_THREAD_SERIALIZED or more";
+  const char* reason = obstacle_to_threads();
   try {
-    if (thread_level() >= MPI_THREAD_SERIALIZED) thread_ = std::make_unique<StepThread>();
+    if (reason == nullptr) thread_ = std::make_unique<StepThread>();
   } catch (const std::system_error&) {
     reason = "no thread could be started";
   }
@@ -122,7 +155,7 @@ void GradientAverager::State::finish(std::optional<std::string_view> failure) {
   const std::unique_ptr<Step> step = std::move(step_);
   stats_.wait_seconds +=
       std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count();
-  for (const ExchangeStats& sent : step->stats()) count(sent);
+  count(step->stats());
   const std::optional<Error> error = method_->end_step(*step, gradients_);
   replicas_.end_step(/*has_succeeded=*/!error);
   if (error) {
@@ -130,6 +163,7 @@ void GradientAverager::State::finish(std::optional<std::string_view> failure) {
     throw Error(*error);
   }
   ++stats_.steps;
+  stats_.algorithm = step->stats().algorithm;
   stats_.original_bytes += plain_bytes_;
   order_ = step->next_order();
   is_used_ = step->is_used();
@@ -146,13 +180,9 @@ void GradientAverager::State::average(FlatBuffer gradients, std::optional<std::u
 
 /// The caller has nothing else to do by now, so it polls without the thread's pauses.
 void GradientAverager::State::run_to_end() {
-  step_->close();
-  for (unsigned idle_rounds = 0;;) {
-    const Step::Progress progress = step_->advance();
-    if (progress == Step::Progress::done) return;
-    idle_rounds = progress == Step::Progress::moved ? 0 : idle_rounds + 1;
-    if (idle_rounds > 0) back_off(idle_rounds);
-  }
+  step_->end_pass();
+  ranks_.channel().wait(*step_);
+  ranks_.end(*step_);
 }
 
 void GradientAverager::State::count(const ExchangeStats& sent) {
@@ -164,32 +194,38 @@ void GradientAverager::State::count(const ExchangeStats& sent) {
 
 void GradientAverager::State::resync(std::span<std::uint8_t> weights) {
   if (!needs_resync_) return;
-  team("resync").announce(Team::Task::resync);
+  ranks("resync").announce(Membership::Activity::resync);
   // The weights of a rank that has joined are out of date, and must not count.
-  const std::shared_ptr<Operation> census = team_.run(make_call("resync", [&] {
+  Comparison census("resync", [&] {
     layout().check_buffer("weights", weights);
     return "";
-  }));
-  const double factor = Weighting::of(census->attendance(), team_.rank()).factor;
+  });
+  ranks_.run(census);
+  const double factor = Weighting::of(ranks_.attendance(), ranks_.rank()).factor;
   for (const Bucket& bucket : layout().buckets()) {
     weigh_elements(factor, bucket.dtype, bucket.part_of(weights));
-    Call call =
-        method_->reducer().lossless_call(bucket, bucket.dtype, bucket.part_of(weights).data());
-    call.name = "resync";
-    count(team_.run(std::move(call))->stats());
+    const Options options = method_->reducer().lossless_options(bucket);
+    const AllreduceCall::Arguments arguments{
+        .recvbuf = bucket.part_of(weights).data(),
+        .count = static_cast<MPI_Count>(bucket.bytes / element_size(bucket.dtype)),
+        .datatype = bucket.dtype,
+    };
+    AllreduceCall call(arguments, options, "resync");
+    ranks_.run(call);
+    count(call.stats());
   }
   needs_resync_ = false;
 }
 
 void GradientAverager::State::load(const char* call, const std::function<LoadedState()>& read) {
   LoadedState loaded;
-  team(call).gather(call, [&](std::uint64_t& /*number*/) {
+  ranks(call).gather(call, [&](std::uint64_t& /*number*/) {
     loaded = read();
     return loaded.describe();
   });
   if (loaded.lossy) {
     loaded.lossy->check_same_run([&](std::uint64_t own) {
-      return team_.gather(call, [own](std::uint64_t& number) {
+      return ranks_.gather(call, [own](std::uint64_t& number) {
         number = std::min(own, Attendance::kLargestNumber);
         return "";
       });
@@ -200,48 +236,56 @@ void GradientAverager::State::load(const char* call, const std::function<LoadedS
 }
 
 void GradientAverager::State::load(const char* call, const SavedJob& job) {
-  load(call, [&] { return method_->read(job, team_.rank(), team_.nodes()); });
+  load(call, [&] { return method_->read(job, ranks_.rank(), nodes()); });
 }
 
 // --- joining -----------------------------------------------------------------------------------
 
 std::optional<int> GradientAverager::State::join(std::span<std::uint8_t> gradients) {
-  team("join");
+  ranks("join");
   bool has_followed = false;
   try {
-    while (const std::optional<Team::Briefing> briefing = team_.listen()) {
+    while (const std::optional<Membership::Briefing> briefing = ranks_.listen()) {
       has_followed = true;
       try {
-        if (gradients.size() != layout().bytes() || gradients.data() == nullptr) {
-          const std::string reason =
-              formatted("gradients: {} bytes given, but the parameters have {}", gradients.size(),
-                        layout().bytes());
-          team_.run({.name = "join", .error = Error(ErrorKind::transport, reason)});
-        } else if (briefing->task == Team::Task::step) {
-          follow_step(briefing->details, gradients);
-        } else if (briefing->task == Team::Task::resync) {
-          needs_resync_ = true;
-          resync(gradients);
-        } else {
-          team_.follow(*briefing);
-        }
+        follow(*briefing, gradients);
       } catch (const Error& error) {
         // The others go on with their next batch.
         if (error.kind() == ErrorKind::transport) throw;
       }
     }
   } catch (...) {
-    team_.end_join();
+    ranks_.end_join();
     throw;
   }
-  const std::optional<unsigned> leader = team_.end_join();
+  const std::optional<unsigned> leader = ranks_.end_join();
   if (!leader) return std::nullopt;
   const int root = static_cast<int>(*leader);
   if (method_->is_lossy()) {
-    const Bytes journal = team_.broadcast_bytes("journal", method_->journal().bytes(), root);
+    const Bytes journal = broadcast_any_bytes(ranks_, "journal", method_->journal().bytes(), root);
     if (has_followed) method_->replay(journal, gradients);
   }
   return root;
+}
+
+void GradientAverager::State::follow(const Membership::Briefing& briefing,
+                                     std::span<std::uint8_t> gradients) {
+  if (gradients.size() != layout().bytes() || gradients.data() == nullptr) {
+    ranks_.agree("join", [&]() -> std::string {
+      fail(ErrorKind::transport, "gradients: {} bytes given, but the parameters have {}",
+           gradients.size(), layout().bytes());
+    });
+  } else if (briefing.activity == Membership::Activity::step) {
+    follow_step(briefing.details, gradients);
+  } else if (briefing.activity == Membership::Activity::resync) {
+    needs_resync_ = true;
+    resync(gradients);
+  } else if (briefing.activity == Membership::Activity::mean) {
+    std::vector<double> values(ByteReader(briefing.details).varint("values"));
+    average_values(ranks_, values, 0);
+  } else {
+    ranks_.follow(briefing);
+  }
 }
 
 void GradientAverager::State::follow_step(ByteSpan details, std::span<std::uint8_t> gradients) {

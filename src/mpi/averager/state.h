@@ -19,10 +19,11 @@ class GradientAverager::State {
   TrainingMethod& method() const noexcept { return *method_; }
   const Layout& layout() const noexcept { return method_->layout(); }
   Replicas& replicas() noexcept { return replicas_; }
-  /// Returns the team for a collective, and throws if none can be made now.
-  Team& team(const char* call);
+  /// Returns the ranks for a collective call, and throws if none can be made now.
+  Membership& ranks(const char* call);
+  std::shared_ptr<void> own_buffer();
   const AveragerStats& stats() const noexcept { return stats_; }
-  bool is_first_rank() const noexcept { return team_.rank() == 0; }
+  bool is_first_rank() const noexcept { return ranks_.rank() == 0; }
   bool is_used(std::size_t parameter) const { return is_used_[parameter]; }
   bool needs_resync() const noexcept { return needs_resync_; }
   void check_between_steps(const char* call) const;
@@ -38,15 +39,21 @@ class GradientAverager::State {
   void load(const char* call, const SavedJob& job);
 
  private:
+  /// Returns the layout once the ranks have compared their arguments.
+  const Layout& meet();
+  const std::vector<std::uint32_t>& nodes() const { return ranks_.channel().communicator().nodes(); }
   void start_thread();
   void make_step(std::optional<std::uint64_t> samples);
   void run_to_end();
   void count(const ExchangeStats& sent);
+  void follow(const Membership::Briefing& briefing, std::span<std::uint8_t> gradients);
   void follow_step(ByteSpan details, std::span<std::uint8_t> gradients);
 
+  std::optional<Error> refusal_;  ///< The arguments have made no method.
   std::unique_ptr<TrainingMethod> method_;
-  Team team_;
+  Membership ranks_;
   Replicas replicas_;
+  std::shared_ptr<void> buffer_;
   std::uint64_t plain_bytes_ = 0;   ///< A step would send these without compression.
   std::vector<std::size_t> order_;  ///< The next step exchanges the buckets in this order.
   std::vector<bool> is_used_;

@@ -3,49 +3,51 @@
 #include <algorithm>
 
 #include "base/fail.h"
+#include "base/hash.h"
+#include "mpi/collectives/broadcast.h"
+#include "mpi/control/lossy_call.h"
+#include "mpi/transport/reserve.h"
 
 namespace gradwire::mpi {
 namespace {
 
-constexpr const char* kStepName = "training step";
-/// A parcel reaches 73 ranks in two trips, which a bucket takes anyway.
+/// The leader's checks reach 73 ranks in two trips, which a bucket takes anyway.
 constexpr unsigned kChecksFanOut = 8;
+constexpr std::size_t kChecksId = SIZE_MAX;
 constexpr std::uint64_t kMostSamples = std::uint64_t{1} << 53U;
+/// No further bucket starts while the running ones have copies of this size.
+constexpr std::size_t kMostCopiedBytes = std::size_t{32} << 20U;
 
 }  // namespace
 
-Step::Step(const Layout& layout, Reducer& reducer, Team& team, Replicas& replicas,
+Step::Step(const Layout& layout, Reducer& reducer, Membership& ranks, Replicas& replicas,
            std::span<std::uint8_t> buffer, Plan plan)
     : layout_(&layout),
       reducer_(&reducer),
-      team_(&team),
+      ranks_(&ranks),
       replicas_(&replicas),
       buffer_(buffer),
-      may_reorder_(plan.may_reorder),
-      samples_(plan.samples),
-      has_census_(samples_ || team.has_followers()),
-      has_samples_(samples_ != 0U && !team.has_joined()),
+      plan_(std::move(plan)),
+      counts_samples_(plan_.samples || ranks.has_followers()),
+      has_samples_(plan_.samples != 0U && !ranks.has_joined()),
       is_ready_(layout.parameters().size()),
-      is_used_here_(layout.parameters().size()),
-      order_(std::move(plan.order)),
-      phase_(has_census_ ? Phase::census : Phase::bucket),
-      weighting_{.factor = has_samples_ ? 1.0 : 0.0} {
-  // So the common calls need no memory that could be lacking.
-  completed_.reserve(order_.size());
-  stats_.reserve((2 * order_.size()) + 2);
+      is_used_here_(layout.parameters().size()) {
+  completed_.reserve(plan_.order.size());  // So `mark_ready` needs no memory that could be lacking.
   for (const Bucket& bucket : layout.buckets()) missing_.push_back(bucket.parameters.size());
-  for (const ParameterInfo& info : layout.parameters())
-    is_used_anywhere_.push_back(info.is_trained);
   try {
     layout.check_buffer("gradients", buffer);
-    if (samples_ > kMostSamples) {
+    if (plan_.samples > kMostSamples) {
       gradwire::fail(ErrorKind::invalid_argument, "samples: {} given, at most {} allowed",
-                     samples_.value_or(0), kMostSamples);
+                     plan_.samples.value_or(0), kMostSamples);
     }
   } catch (const Error& error) {
     fail(error);
   }
 }
+
+void Step::start() { ranks_->start(*this, std::min(plan_.samples.value_or(1), kMostSamples)); }
+
+// --- the backward pass -------------------------------------------------------------------------
 
 bool Step::mark_ready(std::size_t parameter, bool is_used) {
   try {
@@ -75,11 +77,11 @@ void Step::fail(const Error& reason) {
   if (!failure_) failure_ = reason;
 }
 
-void Step::close() {
+void Step::end_pass() {
   const std::scoped_lock lock(mutex_);
-  is_closed_ = true;
+  has_pass_ended_ = true;
   if (failure_) return;
-  for (const std::size_t bucket : order_) {
+  for (const std::size_t bucket : plan_.order) {
     for (const std::size_t parameter : layout_->buckets()[bucket].parameters) {
       if (is_ready_[parameter]) continue;
       std::ranges::fill(layout_->part_of(buffer_, parameter), 0);
@@ -88,143 +90,121 @@ void Step::close() {
   }
 }
 
-Step::Progress Step::advance() noexcept {
-  try {
-    return phase_ == Phase::done ? Progress::done : move();
-  } catch (const Error& error) {  // The communicator is broken.
-    error_ = error;
-  } catch (const std::exception& error) {
-    // Even reporting a failure has failed, so the peers will time out.
-    error_.emplace(ErrorKind::transport, formatted("{}: {}", kStepName, error.what()));
-  }
-  phase_ = Phase::done;
-  return Progress::done;
+Step::Status Step::advance() noexcept {
+  waits_for_gradients_ = false;
+  if (is_over()) return Status::done;
+  if (ranks_->channel().poll()) return Status::moved;
+  return waits_for_gradients_ && !has_ended() ? Status::waits_for_gradients : Status::waits_for_peers;
 }
 
-Step::Progress Step::move() {
-  if (!operation_) {
-    std::optional<Call> call = next_call();
-    if (!call) return Progress::waits_for_gradients;
-    call->name = kStepName;
-    stats_.emplace_back();
-    operation_ = team_->start(std::move(*call), std::min(samples_.value_or(1), kMostSamples));
-  } else if (team_->is_over(*operation_, stats_.back())) {
-    end_call(*std::exchange(operation_, nullptr));
-  } else if (!team_->poll()) {
-    return Progress::waits_for_peers;
-  }
-  return Progress::moved;
-}
+// --- the transaction ---------------------------------------------------------------------------
 
-std::optional<Call> Step::next_call() {
-  try {
-    if (phase_ == Phase::census) return take_census();
-    if (phase_ == Phase::bucket) return exchange_bucket();
-    if (phase_ == Phase::repair)
-      return reducer_->begin_repair(order_[exchanged_], buffer_, weighting_);
-    return phase_ == Phase::difference ? tell_difference() : share_notes();
-  } catch (const std::exception&) {
-    const Error error = current_error();
-    return Call{.error = error};
-  }
-}
-
-Call Step::take_census() {
+CodingChoice* Step::inspect() {
   const std::scoped_lock lock(mutex_);
-  return {.settings = samples_ ? "a number of samples" : "no number of samples", .error = failure_};
+  if (failure_) throw Error(*failure_);
+  return reducer_->choice();
 }
 
-std::optional<Call> Step::exchange_bucket() {
-  const std::size_t bucket = order_[exchanged_];
-  const bool is_last = exchanged_ + 1 == order_.size();
-  bool has_notes = false;
-  {
-    const std::scoped_lock lock(mutex_);
-    if (failure_) return Call{.error = failure_};
-    if (missing_[bucket] > 0 || (is_last && !is_closed_)) return std::nullopt;
-    if (is_last) {
-      has_notes = !std::ranges::equal(is_used_here_, is_used_anywhere_, {}, [](auto used) {
-        return used != 0;
-      }) || (may_reorder_ && completed_ != order_);
-    }
-  }
-  Call call = reducer_->begin(bucket, buffer_, is_used_here_, weighting_);
-  if (is_last) attach_checks(call, bucket, has_notes);
-  return call;
-}
-
-void Step::attach_checks(Call& call, std::size_t bucket, bool has_notes) {
-  call.parcel = std::make_shared<Parcel>(Parcel{
-      .root = {},
-      .fan_out = kChecksFanOut,
-      .pack = [this] { return replicas_->pack(team_->rank()); },
-      .bytes = {},
-  });
-  call.flags = [this, bucket, has_notes, parcel = call.parcel] {
-    difference_ = replicas_->unpack(parcel->bytes);
-    if (team_->has_joined()) difference_.reset();
-    return (reducer_->findings(bucket) << kFindingsShift) | (has_notes ? kNotesFlag : 0) |
-           (difference_ ? kDifferenceFlag : 0);
+Transaction::Proposal Step::propose() {
+  const LossyBucket* const lossy = reducer_->any_lossy_bucket();
+  const auto [method, decisions] =
+      lossy != nullptr ? LossyCall::hash(*lossy, {}) : std::pair<std::uint64_t, std::optional<std::uint64_t>>();
+  counters().algorithm = reducer_->algorithm(context().link);
+  const std::array<std::uint64_t, 3> facts{method, plan_.samples ? 1U : 0U,
+                                           static_cast<std::uint64_t>(counters().algorithm)};
+  return {
+      .signature = hash64(bytes_of(facts), hash64(bytes_of(name()))),
+      .decisions = decisions,
+      .closing_words = order_word() + (plan_.may_reorder ? plan_.order.size() : 0),
   };
 }
 
-Call Step::tell_difference() const {
-  if (!difference_) return {.settings = "an equal replica"};
-  return {.error = Error(ErrorKind::transport, *difference_)};
+std::string Step::describe() const {
+  const LossyBucket* const lossy = reducer_->any_lossy_bucket();
+  return formatted("{} number of samples\n{}", plan_.samples ? "a" : "no",
+                   lossy != nullptr ? LossyCall::describe(*lossy, {}) : "");
 }
 
-Call Step::share_notes() {
-  notes_.assign(is_used_here_.begin(), is_used_here_.end());
-  notes_.resize(notes_.size() + order_.size());
-  for (std::size_t position = 0; position < completed_.size(); ++position)
-    notes_[is_used_here_.size() + completed_[position]] = static_cast<float>(position);
-  return make_sum(notes_.data(), notes_.size(), DType::f32);
+Ending Step::ending_of(const Error& error) const {
+  const LossyBucket* const lossy = reducer_->any_lossy_bucket();
+  return lossy != nullptr ? LossyCall::blame(*lossy, error) : Transaction::ending_of(error);
 }
 
-void Step::end_call(const Operation& operation) {
-  error_ = operation.error();
-  if (error_) {
-    phase_ = Phase::done;
-  } else if (phase_ == Phase::census) {
-    weighting_ = Weighting::of(operation.attendance(), team_->rank());
-    phase_ = Phase::bucket;
-  } else if (phase_ == Phase::bucket) {
-    flags_ = operation.flags();
-    if (!has_census_ && exchanged_ == 0 && operation.attendance().has_joined_ranks())
-      late_census_ = operation.attendance();
-    phase_ = Phase::repair;
-    if (!reducer_->needs_repair(order_[exchanged_], buffer_)) end_bucket();
-  } else if (phase_ == Phase::repair) {
-    reducer_->end_repair(order_[exchanged_], buffer_);
-    end_bucket();
-  } else {
-    if (phase_ == Phase::notes) take_notes();
-    phase_ = Phase::done;
+/// Rank 0 need not wait for the vote to know that it leads.
+bool Step::is_leader() const {
+  if (ranks_->rank() == 0) return !ranks_->has_joined();
+  return state().attendance.leader() == ranks_->rank();
+}
+
+/// The vote may show that a rank has joined. Only the first bucket runs ahead of that, which saves
+/// a trip, and is weighted afterwards.
+bool Step::may_start(std::size_t bucket) const {
+  if (!context().is_confirmed && (counts_samples_ || started_ > 0)) return false;
+  if (finished_ == started_) return true;
+  return !plan_.is_serial && (copied_bytes_ < kMostCopiedBytes || reducer_->copied_bytes(bucket) == 0);
+}
+
+bool Step::supply() {
+  std::unique_lock lock(mutex_);
+  const std::optional<Error> failure = failure_;
+  const bool is_ready = started_ < plan_.order.size() && missing_[plan_.order[started_]] == 0;
+  const bool has_pass_ended = has_pass_ended_;
+  lock.unlock();
+  waits_for_gradients_ = !is_ready && !has_pass_ended && finished_ == started_ &&
+                         (is_opened() || !counts_samples_);
+  try {
+    if (failure) throw Error(*failure);
+    if (has_pass_ended && !has_checks_ && (context().is_confirmed || ranks_->rank() == 0)) {
+      checks_ = is_leader() ? replicas_->pack(ranks_->rank()) : Bytes();
+      run(std::make_unique<Broadcast>(context(), checks_, is_leader(), kChecksFanOut), kChecksId);
+      has_checks_ = true;
+    }
+    if (is_ready && may_start(plan_.order[started_])) {
+      const std::size_t bucket = plan_.order[started_];
+      const Weighting weighting = counts_samples_ || started_ > 0
+                                      ? Weighting::of(state().attendance, ranks_->rank())
+                                      : Weighting{.factor = has_samples_ ? 1.0 : 0.0};
+      run(reducer_->start(context(), bucket, buffer_, is_used_here_, weighting), bucket);
+      copied_bytes_ += reducer_->copied_bytes(bucket);
+      ++started_;
+    }
+  } catch (const std::exception&) {
+    refuse(current_error());
   }
+  return has_checks_ && started_ == plan_.order.size();
 }
 
-void Step::end_bucket() {
-  double factor = 1;
-  if (const std::optional<Attendance> census = std::exchange(late_census_, std::nullopt)) {
-    // All ranks that have not joined weigh the same, so their factor can follow the mean.
-    factor = Weighting::of(*census, census->leader().value_or(0)).factor;
-    weighting_ = Weighting::of(*census, team_->rank());
-  }
-  reducer_->end(order_[exchanged_++], buffer_, factor);
-  if (exchanged_ < order_.size()) {
-    phase_ = Phase::bucket;
-  } else if ((flags_ & kDifferenceFlag) != 0) {
-    phase_ = Phase::difference;
-  } else {
-    phase_ = (flags_ & kNotesFlag) != 0 ? Phase::notes : Phase::done;
-  }
+void Step::finish(std::size_t id) {
+  if (id == kChecksId) return;
+  // All ranks that have not joined weigh the same, so their factor can follow the mean.
+  const Attendance& attendance = state().attendance;
+  const bool ran_ahead = !counts_samples_ && id == plan_.order.front();
+  reducer_->end(id, buffer_,
+                ran_ahead ? Weighting::of(attendance, attendance.leader().value_or(0)).factor : 1);
+  copied_bytes_ -= reducer_->copied_bytes(id);
+  ++finished_;
 }
 
-void Step::take_notes() {
-  const std::size_t parameters = is_used_anywhere_.size();
-  for (std::size_t p = 0; p < parameters; ++p) is_used_anywhere_[p] = notes_[p] > 0;
-  if (may_reorder_)
-    std::ranges::stable_sort(order_, {}, [&](std::size_t b) { return notes_[parameters + b]; });
+void Step::conclude(std::span<std::uint64_t> words) {
+  const std::optional<std::string> difference = replicas_->unpack(checks_);
+  if (difference && !ranks_->has_joined()) throw Error(ErrorKind::transport, *difference);
+  if (LossyMeans* const lossy = reducer_->lossy()) words[0] = std::uint64_t{lossy->findings()} << 1U;
+  for (std::size_t p = 0; p < is_used_here_.size(); ++p)
+    words[1 + p / 64] |= std::uint64_t{is_used_here_[p]} << (p % 64);
+  if (plan_.may_reorder && is_leader()) std::ranges::copy(completed_, &words[order_word()]);
+}
+
+std::vector<bool> Step::is_used() const {
+  std::vector<bool> is_used(is_used_here_.size());
+  for (std::size_t p = 0; p < is_used.size(); ++p)
+    is_used[p] = ((state().closing[1 + p / 64] >> (p % 64)) & 1U) != 0;
+  return is_used;
+}
+
+std::vector<std::size_t> Step::next_order() const {
+  if (!plan_.may_reorder) return plan_.order;
+  const std::span order = std::span(state().closing).subspan(order_word());
+  return {order.begin(), order.end()};
 }
 
 }  // namespace gradwire::mpi

@@ -1,45 +1,37 @@
-// The exchanges of one training step, as a state machine that never waits.
+// The exchange of one training step, as a single transaction.
 //
-// Buckets are exchanged one at a time, in an order that all ranks share. The last one is held back
-// until the backward pass has ended, so every rank can still report a failure in place of a bucket.
-// All ranks see the same error, and so skip the same remaining buckets.
-//
-// Usually that is all, because a lossy method's findings ride in the last call's flags. But a rank
-// that has left a parameter unused, or that would like another order, raises a further flag. The
-// ranks then compare notes in one more all-reduce. A rank whose replica differs raises another, and
-// says how in one more call.
-//
-// If the ranks give numbers of samples, or some are known to have joined, a census comes first.
+// Each bucket starts when its gradients are ready, in an order that all ranks share, and does not
+// wait for those before it. Once the backward pass has ended, the leading rank sends what Replicas
+// compares. The opening vote has each rank's samples. The closing vote has the parameters that it
+// has used, a lossy method's findings, and at times a better order of the buckets.
 #pragma once
 
 #include <mutex>
 
 #include "mpi/averager/reducer.h"
 #include "mpi/averager/replicas.h"
-#include "mpi/averager/team.h"
+#include "mpi/control/membership.h"
 
 namespace gradwire::mpi {
 
-class Step {
+class Step final : public Transaction {
  public:
-  enum class Progress : std::uint8_t {
-    moved,
-    waits_for_peers,
-    waits_for_gradients,
-    done,
-  };
+  enum class Status : std::uint8_t { moved, waits_for_peers, waits_for_gradients, done };
 
   struct Plan {
     std::vector<std::size_t> order;  ///< It lists the buckets.
     bool may_reorder = false;        ///< The step finds a better order if there is any.
+    bool is_serial = false;          ///< Each bucket must end before the next one starts.
     std::optional<std::uint64_t> samples;
   };
 
   /// All but the plan must outlive it.
-  Step(const Layout& layout, Reducer& reducer, Team& team, Replicas& replicas,
+  Step(const Layout& layout, Reducer& reducer, Membership& ranks, Replicas& replicas,
        std::span<std::uint8_t> buffer, Plan plan);
-  /// Tells whether it has something to do before the first gradient.
-  bool counts_samples() const noexcept { return has_census_; }
+  /// Casts the opening ballot.
+  void start();
+  /// Tells whether the first bucket needs the result of that vote.
+  bool counts_samples() const noexcept { return counts_samples_; }
 
   // Any thread may call these.
   /// Returns whether the parameter has completed a bucket. A wrong call fails the step.
@@ -47,48 +39,41 @@ class Step {
   /// Only the first reason counts.
   void fail(const Error& reason);
   /// Ends the backward pass. Parameters that are not ready become unused and zero.
-  void close();
+  void end_pass();
 
   /// Does what can be done without waiting, on one thread at a time.
-  Progress advance() noexcept;
+  Status advance() noexcept;
 
-  // These hold once the step is done.
-  const std::optional<Error>& error() const noexcept { return error_; }
+  // These hold once the step has succeeded, until the averager's next call.
   /// Tells by parameter whether any rank has used it.
-  const std::vector<bool>& is_used() const noexcept { return is_used_anywhere_; }
-  /// Returns the OR of all ranks' Reducer::findings.
-  std::uint32_t findings() const noexcept { return flags_ >> kFindingsShift; }
-  const std::vector<std::size_t>& next_order() const noexcept { return order_; }
-  const std::vector<ExchangeStats>& stats() const noexcept { return stats_; }
+  std::vector<bool> is_used() const;
+  /// Returns the OR of all ranks' LossyMeans::findings.
+  std::uint32_t findings() const { return static_cast<std::uint32_t>(state().closing[0] >> 1U); }
+  std::vector<std::size_t> next_order() const;
 
  private:
-  static constexpr std::uint32_t kNotesFlag = 1;
-  static constexpr std::uint32_t kDifferenceFlag = 2;
-  static constexpr unsigned kFindingsShift = 2;
+  std::string_view name() const override { return "training step"; }
+  CodingChoice* inspect() override;
+  Proposal propose() override;
+  std::string describe() const override;
+  bool supply() override;
+  void finish(std::size_t id) override;
+  void conclude(std::span<std::uint64_t> words) override;
+  Ending ending_of(const Error& error) const override;
 
-  /// It names the call that is running or comes next.
-  enum class Phase : std::uint8_t { census, bucket, repair, difference, notes, done };
-
-  Progress move();
-  std::optional<Call> next_call();
-  Call take_census();
-  std::optional<Call> exchange_bucket();
-  void attach_checks(Call& call, std::size_t bucket, bool has_notes);
-  Call tell_difference() const;
-  Call share_notes();
-  void end_call(const Operation& operation);
-  void end_bucket();
-  void take_notes();
+  /// The closing vote has a word of flags, a bit for each parameter, and then the order.
+  std::size_t order_word() const noexcept { return 1 + (is_ready_.size() + 63) / 64; }
+  bool is_leader() const;
+  bool may_start(std::size_t bucket) const;
   void count_down(std::size_t parameter);
 
   const Layout* layout_;
   Reducer* reducer_;
-  Team* team_;
+  Membership* ranks_;
   Replicas* replicas_;
   std::span<std::uint8_t> buffer_;
-  bool may_reorder_;
-  std::optional<std::uint64_t> samples_;
-  bool has_census_;
+  Plan plan_;
+  bool counts_samples_;
   bool has_samples_;  ///< Otherwise this rank contributes nothing.
 
   /// It guards the members up to the next blank line.
@@ -98,21 +83,14 @@ class Step {
   std::vector<std::size_t> missing_;        ///< These count each bucket's parameters down.
   std::vector<std::size_t> completed_;      ///< This is the order in which buckets became ready.
   std::optional<Error> failure_;
-  bool is_closed_ = false;
+  bool has_pass_ended_ = false;
 
-  std::vector<std::size_t> order_;
-  Phase phase_;
-  Weighting weighting_;
-  /// This is set if only the first bucket's vote has shown that some ranks have joined.
-  std::optional<Attendance> late_census_;
-  std::size_t exchanged_ = 0;  ///< So many buckets of `order_` have their means.
-  std::shared_ptr<Operation> operation_;
-  std::vector<float> notes_;  ///< They have each parameter's use, and each bucket's position.
-  std::vector<bool> is_used_anywhere_;
-  std::uint32_t flags_ = 0;  ///< These are those of the last bucket.
-  std::optional<std::string> difference_;
-  std::vector<ExchangeStats> stats_;
-  std::optional<Error> error_;
+  std::size_t started_ = 0;  ///< These two count buckets.
+  std::size_t finished_ = 0;
+  std::size_t copied_bytes_ = 0;
+  bool waits_for_gradients_ = false;
+  bool has_checks_ = false;
+  Bytes checks_;  ///< These are the leader's, from Replicas::pack.
 };
 
 }  // namespace gradwire::mpi

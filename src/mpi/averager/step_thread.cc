@@ -62,16 +62,16 @@ void StepThread::run() {
     std::fesetenv(&environment_);
     is_working_ = true;
     lock.unlock();
-    waits_for_peers = work(step) == Step::Progress::waits_for_peers;
+    waits_for_peers = work(step) == Step::Status::waits_for_peers;
     lock.lock();
     is_working_ = false;
     changed_.notify_all();
   }
 }
 
-Step::Progress StepThread::work(Step& step) const {
-  using enum Step::Progress;
-  Step::Progress progress = moved;
+Step::Status StepThread::work(Step& step) const {
+  using enum Step::Status;
+  Step::Status progress = moved;
   for (unsigned polls = 0; polls < kPollsBeforeSleep && !is_wanted_back_;) {
     progress = step.advance();
     if (progress != moved && progress != waits_for_peers) break;

@@ -29,7 +29,7 @@ class StepThread {
 
  private:
   void run();
-  Step::Progress work(Step& step) const;
+  Step::Status work(Step& step) const;
 
   std::mutex mutex_;
   std::condition_variable changed_;

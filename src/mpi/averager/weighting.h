@@ -1,7 +1,7 @@
 // The factor that turns the plain mean over the ranks into the mean over their samples.
 #pragma once
 
-#include "mpi/attendance.h"
+#include "mpi/control/attendance.h"
 
 namespace gradwire::mpi {
 

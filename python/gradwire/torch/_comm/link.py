@@ -56,8 +56,8 @@ class Link:
 
     @property
     def is_slow(self) -> bool:
-        """Tell whether level 0 takes clearly less time than the third of the bytes it saves."""
-        return self.level_0_s < 0.25 / self.bytes_per_s
+        """Tell whether level 0 pays during training, if it saves a third of the bytes."""
+        return bool(_core.coding_pays(1 / self.bytes_per_s, self.level_0_s, 2 / 3))
 
     def lossy_bytes_per_s(self, ranks_per_node: int) -> float:
         """Return a rank's bandwidth relative to its speed of coding, as ``LossyStep`` takes it."""

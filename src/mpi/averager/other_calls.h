@@ -1,0 +1,14 @@
+// An averager's collective calls that move data, but are no step. See GradientAverager.
+#pragma once
+
+#include "gradwire/averager.h"
+#include "mpi/control/membership.h"
+
+namespace gradwire::mpi {
+
+void broadcast_parts(Membership& ranks, std::string_view name, std::span<const FlatBuffer> parts,
+                     int root);
+Bytes broadcast_any_bytes(Membership& ranks, std::string_view name, Bytes bytes, int root);
+void average_values(Membership& ranks, std::span<double> values, std::uint64_t samples);
+
+}  // namespace gradwire::mpi

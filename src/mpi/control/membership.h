@@ -1,0 +1,71 @@
+// Which of an averager's ranks have joined, and how they learn what the others do next.
+//
+// A rank that has joined casts an opening ballot that agrees to any call, and the first rank that
+// has not joined sends it what it has announced. So a job in which no rank joins sends no further
+// message.
+#pragma once
+
+#include "mpi/control/channel.h"
+#include "mpi/control/transaction.h"
+
+namespace gradwire::mpi {
+
+class Membership {
+ public:
+  /// The collective calls that a briefing tells apart.
+  enum class Activity : std::uint8_t {
+    other,  ///< No rank can follow it. The details are its name.
+    step,
+    mean,
+    resync,
+    agree,
+  };
+  struct Briefing {
+    Activity activity = Activity::other;
+    Bytes details;
+  };
+
+  /// Collective. See Communicator for the buffers.
+  Membership(MPI_Comm comm, std::size_t buffer_bytes);
+
+  Channel& channel() const noexcept { return *channel_; }
+  unsigned rank() const noexcept { return channel_->communicator().rank(); }
+  unsigned size() const noexcept { return channel_->communicator().world(); }
+  /// It is that of the last transaction.
+  const Attendance& attendance() const noexcept { return channel_->state().attendance; }
+
+  /// Says to which call the next transactions belong.
+  void announce(Activity activity, ByteSpan details = {});
+  /// All ranks learn `number` from the attendance. Call `end` when the transaction is over.
+  void start(Transaction& transaction, std::uint64_t number = 1);
+  void end(const Transaction& transaction);
+  /// Does both, and throws the transaction's error.
+  void run(Transaction& transaction, std::uint64_t number = 1);
+
+  /// See GradientAverager.
+  void agree(std::string_view name, const std::function<std::string()>& work);
+  /// The same for work that ranks which have joined cannot do. Returns each rank's `number`, which
+  /// `work` may set, up to Attendance::kLargestNumber.
+  std::vector<std::uint64_t> gather(std::string_view name,
+                                    const std::function<std::string(std::uint64_t& number)>& work);
+
+  /// Joins, and waits for the others' next call, which this rank must then make. It returns nothing
+  /// once all have joined.
+  std::optional<Briefing> listen();
+  /// Takes part in `agree`, or refuses a call that it cannot follow.
+  void follow(const Briefing& briefing);
+  /// Makes this rank active again. If some rank has only followed a call, it returns a rank that
+  /// has been active in all.
+  std::optional<unsigned> end_join() noexcept;
+  bool has_joined() const noexcept { return has_joined_; }
+  /// Tells whether an earlier call has shown that some rank has joined. All ranks know that alike.
+  bool has_followers() const noexcept { return last_leader_.has_value(); }
+
+ private:
+  std::shared_ptr<Channel> channel_;
+  std::shared_ptr<Bytes> briefing_;
+  bool has_joined_ = false;
+  std::optional<unsigned> last_leader_;  ///< It has led the last call that some rank followed.
+};
+
+}  // namespace gradwire::mpi

@@ -1,0 +1,129 @@
+#include "mpi/transport/communicator.h"
+
+#include <algorithm>
+#include <numeric>
+
+#include "base/formatted.h"
+#include "mpi/transport/networks.h"
+
+namespace gradwire::mpi {
+namespace {
+
+/// It is the version of docs/spec/exchange-protocol.md 7.
+constexpr std::uint64_t kProtocol = 8;
+constexpr std::uint64_t kNoLayouts = 1;
+constexpr std::uint64_t kNoBuffers = 2;
+
+void start_or(void* words, std::size_t bytes, MPI_Comm comm, MPI_Request& request) {
+  check(MPI_Iallreduce(MPI_IN_PLACE, words, to_int(bytes / sizeof(std::uint64_t)), MPI_UINT64_T,
+                       MPI_BOR, comm, &request),
+        "MPI_Iallreduce");
+}
+
+}  // namespace
+
+bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept {
+  return own.label != peer.label || own.machine != peer.machine || own.host != peer.host;
+}
+
+Communicator::Communicator(MPI_Comm parent, std::size_t buffer_bytes)
+    : buffer_bytes_(buffer_bytes) {
+  int rank = 0;
+  int world = 0;
+  check(MPI_Comm_rank(parent, &rank), "MPI_Comm_rank");
+  check(MPI_Comm_size(parent, &world), "MPI_Comm_size");
+  rank_ = static_cast<unsigned>(rank);
+  world_ = static_cast<unsigned>(world);
+  check(MPI_Comm_idup(parent, &probed_, &request_), "MPI_Comm_idup");
+}
+
+Communicator::~Communicator() {
+  const auto turn = take_turn();
+  MPI_Comm_free(&posted_);
+  MPI_Comm_free(&probed_);
+}
+
+bool Communicator::connect() {
+  if (!all_ended(&request_, 1)) return false;
+  if (stage_ == Stage::first_copy) {
+    check(MPI_Comm_set_errhandler(probed_, MPI_ERRORS_RETURN), "MPI_Comm_set_errhandler");
+    check(MPI_Comm_idup(probed_, &posted_, &request_), "MPI_Comm_idup");
+    stage_ = Stage::second_copy;
+  } else if (stage_ == Stage::second_copy) {
+    MPI_Comm_set_name(probed_, "gradwire streams");  // Debuggers and profilers show these.
+    MPI_Comm_set_name(posted_, "gradwire values");
+    introduce();
+    stage_ = Stage::introducing;
+  } else if (stage_ == Stage::introducing) {
+    locate();
+    const bool is_any_node_shared = topology_.count() < world_;
+    unmapped_ = kNoLayouts | kNoBuffers;
+    if (is_any_node_shared) {
+      if (layouts_[0] && layouts_[0]->allocate() && map(layouts_, &Introduction::layout))
+        unmapped_ = map(buffers_, &Introduction::buffer) ? 0 : kNoBuffers;
+      start_or(&unmapped_, sizeof unmapped_, probed_, request_);
+    }
+    stage_ = Stage::mapping;
+  } else {
+    if ((unmapped_ & kNoLayouts) != 0) layouts_.clear();
+    if ((unmapped_ & kNoBuffers) != 0) buffers_.clear();
+    stage_ = Stage::connected;
+  }
+  return true;
+}
+
+/// An all-gather would connect all pairs of ranks, so each leaves the others' entries 0.
+void Communicator::introduce() {
+  layouts_ = {SharedSegment::create(sizeof(SharedLayout))};
+  buffers_ = {buffer_bytes_ > 0 ? SharedSegment::create(buffer_bytes_) : nullptr};
+  ranks_.resize(world_);
+  ranks_[rank_] = {
+      .protocol = kProtocol,
+      .identity = node_identity(),
+      .is_on_one_network = has_one_network() ? 1U : 0U,
+      .layout = layouts_[0] ? layouts_[0]->address() : SharedSegment::Address(),
+      .buffer = buffers_[0] ? buffers_[0]->address() : SharedSegment::Address(),
+  };
+  start_or(ranks_.data(), std::span(ranks_).size_bytes(), probed_, request_);
+}
+
+void Communicator::locate() {
+  std::vector<NodeIdentity> identities;
+  for (const Introduction& peer : ranks_) {
+    if (peer.protocol != kProtocol) {
+      throw Broken(formatted("rank {} runs another release of gradwire, with protocol {} instead of {}",
+                             identities.size(), peer.protocol, kProtocol));
+    }
+    identities.push_back(peer.identity);
+  }
+  try {
+    nodes_ = find_nodes(identities);
+  } catch (const Error& error) {
+    nodes_error_ = error;
+    nodes_.resize(world_);
+    std::iota(nodes_.begin(), nodes_.end(), 0U);
+  }
+  topology_ = {nodes_, world_};
+}
+
+/// Adds the node's other segments to this rank's own, and tells whether all are there.
+bool Communicator::map(std::vector<std::shared_ptr<SharedSegment>>& segments,
+                       SharedSegment::Address Introduction::* address) const {
+  segments.resize(node().size());
+  std::swap(segments.front(), segments[local_rank()]);
+  for (std::size_t k = 0; k < segments.size(); ++k)
+    if (k != local_rank()) segments[k] = SharedSegment::open(ranks_[node()[k]].*address);
+  return std::ranges::find(segments, nullptr) == segments.end();
+}
+
+const std::vector<std::uint32_t>& Communicator::nodes() const {
+  if (nodes_error_) throw Error(*nodes_error_);
+  return nodes_;
+}
+
+bool Communicator::has_fragments(unsigned from, unsigned to) const noexcept {
+  return ranks_[from].is_on_one_network != 0 &&
+         is_remote(ranks_[from].identity, ranks_[to].identity);
+}
+
+}  // namespace gradwire::mpi

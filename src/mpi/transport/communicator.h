@@ -1,0 +1,101 @@
+// The library's own duplicates of a user's communicator, where its ranks are, and the memory that
+// those of a node share.
+#pragma once
+
+#include <optional>
+#include <vector>
+
+#include "exchange/protocol/topology.h"
+#include "gradwire/nodes.h"
+#include "mpi/transport/calls.h"
+#include "mpi/transport/shared_layout.h"
+#include "mpi/transport/shared_segment.h"
+
+namespace gradwire::mpi {
+
+/// Over TCP, Open MPI sends more than 64 KiB only after a reply, which queues behind the peer's own
+/// data, so that the two directions take turns. Messages to other hosts may therefore travel in
+/// fragments of this size.
+inline constexpr std::size_t kFragmentBytes = std::size_t{60} << 10U;
+
+/// Tells whether MPI may reach a process over a network.
+bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept;
+
+class Communicator {
+ public:
+  /// Collective: it begins to connect. Each rank offers its node a buffer of `buffer_bytes`.
+  Communicator(MPI_Comm parent, std::size_t buffer_bytes);
+  /// Frees the duplicates. No message may be on its way.
+  ~Communicator();
+  Communicator(const Communicator&) = delete;
+  Communicator& operator=(const Communicator&) = delete;
+  Communicator(Communicator&&) = delete;
+  Communicator& operator=(Communicator&&) = delete;
+
+  /// Does what can be done without waiting, and returns whether that was anything.
+  bool connect();
+  bool is_connected() const noexcept { return stage_ == Stage::connected; }
+  unsigned rank() const noexcept { return rank_; }
+  unsigned world() const noexcept { return world_; }
+
+  // The rest holds once it is connected.
+
+  /// Messages on the first are probed for, whatever their tags. Those whose receives are posted
+  /// ahead, which spares MPI a copy, therefore need a second.
+  MPI_Comm probed() const noexcept { return probed_; }
+  MPI_Comm posted() const noexcept { return posted_; }
+
+  /// Returns each rank's node, or throws as find_nodes does.
+  const std::vector<std::uint32_t>& nodes() const;
+  /// If that throws, each rank counts as a node here.
+  const exchange::Topology& topology() const noexcept { return topology_; }
+  /// Returns the ranks of this rank's node, and its own place among them.
+  const std::vector<unsigned>& node() const { return topology_.members(topology_.node_of(rank_)); }
+  unsigned local_rank() const noexcept { return topology_.local_rank(rank_); }
+  /// Shared memory is faster without fragments. Open MPI divides only long messages among several
+  /// networks by their speeds, and may send all short ones over the slowest.
+  bool has_fragments(unsigned from, unsigned to) const noexcept;
+
+  /// Tells whether the ranks of every node have mapped each other's memory.
+  bool shares_memory() const noexcept { return !layouts_.empty(); }
+  /// The same, if all are on one node.
+  bool is_all_shared() const noexcept { return shares_memory() && topology_.count() == 1; }
+  SharedLayout& layout_of(unsigned local_rank) const noexcept {
+    return *reinterpret_cast<SharedLayout*>(layouts_[local_rank]->bytes().data());
+  }
+  /// These are by local rank. There are none unless all ranks could map them.
+  const std::vector<std::shared_ptr<SharedSegment>>& buffers() const noexcept { return buffers_; }
+  void drop_buffers() noexcept { buffers_.clear(); }
+
+ private:
+  enum class Stage : std::uint8_t { first_copy, second_copy, introducing, mapping, connected };
+
+  /// What each rank tells all others.
+  struct Introduction {
+    std::uint64_t protocol = 0;
+    NodeIdentity identity;
+    std::uint64_t is_on_one_network = 0;
+    SharedSegment::Address layout, buffer;
+  };
+
+  void introduce();
+  void locate();
+  bool map(std::vector<std::shared_ptr<SharedSegment>>& segments,
+           SharedSegment::Address Introduction::* address) const;
+
+  MPI_Comm probed_ = MPI_COMM_NULL;
+  MPI_Comm posted_ = MPI_COMM_NULL;
+  MPI_Request request_ = MPI_REQUEST_NULL;
+  Stage stage_ = Stage::first_copy;
+  unsigned rank_ = 0;
+  unsigned world_ = 1;
+  std::size_t buffer_bytes_;
+  std::vector<Introduction> ranks_;
+  std::vector<std::uint32_t> nodes_;
+  std::optional<Error> nodes_error_;
+  exchange::Topology topology_{{}, 1};
+  std::vector<std::shared_ptr<SharedSegment>> layouts_, buffers_;
+  std::uint64_t unmapped_ = 0;  ///< Its two bits stand for those, on any rank.
+};
+
+}  // namespace gradwire::mpi
