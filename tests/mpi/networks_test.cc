@@ -109,7 +109,7 @@ TEST_F(Networks, DecideOnEachRankWhetherItSendsFragments) {
     EXPECT_EQ(longest > mpi::kFragmentBytes, has_choice) << name;
   };
   expect_lengths("lossless", [&] {
-    Problem(DType::f64, 160000, {.compress = {.coder = Coder::stored}}, 72)
+    Problem(DType::f64, 160000, {.compress = kCoded}, 72)
         .expect_right(comm.get());
   });
   std::mt19937 random(world_rank());

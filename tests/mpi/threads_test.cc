@@ -35,7 +35,7 @@ int largest_batch(const Problem& problem, MPI_Comm comm) {
   });
   Bytes buffer = problem.input;
   mpi::Request request = problem.start(buffer.data(), comm);
-  int largest = 0;
+  int largest = std::exchange(batch, 0);
   while (!request.test()) largest = std::max(largest, std::exchange(batch, 0));
   tamper_with(nullptr);
   EXPECT_TRUE(buffer == problem.expected);
