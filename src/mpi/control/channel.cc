@@ -51,13 +51,29 @@ std::chrono::duration<double> timeout() noexcept {
   return std::chrono::duration<double>(channels().timeout_seconds.load());
 }
 
-void Backoff::after(bool has_moved) {
-  constexpr unsigned kYields = 2000;
-  rounds_ = has_moved ? 0 : std::min(rounds_ + 1, kYields);
-  if (rounds_ == kYields) {
-    std::this_thread::sleep_for(std::chrono::microseconds(20));
-  } else if (is_patient()) {
-    std::this_thread::yield();
+/// A rank with a core of its own spins, as MPI does: yielding would give any other process a whole
+/// time slice. If ranks outnumber the cores, it yields at once. After a while it sleeps.
+template <typename Condition>
+void Channel::wait_until(const Condition& is_met) {
+  constexpr unsigned kQuickRounds = 64;
+  constexpr std::chrono::milliseconds kBusyTime(2);
+  const auto poll_quickly = [this] {
+    const auto turn = take_turn();
+    const std::scoped_lock lock(mutex_);
+    user_ = std::this_thread::get_id();
+    return advance();
+  };
+  Clock::time_point idle_since;
+  for (std::uint64_t idle_rounds = 0; !is_met();) {
+    const bool yields = communicator_.is_oversubscribed();
+    const bool is_quick = idle_rounds < kQuickRounds;
+    idle_rounds = (is_quick ? poll_quickly() : poll()) ? 0 : idle_rounds + 1;
+    if (idle_rounds == kQuickRounds) idle_since = Clock::now();
+    if (idle_rounds > kQuickRounds && Clock::now() - idle_since > kBusyTime) {
+      std::this_thread::sleep_for(std::chrono::microseconds(20));
+    } else if (idle_rounds > 0 && yields) {
+      std::this_thread::yield();
+    }
   }
 }
 
@@ -82,7 +98,7 @@ std::shared_ptr<Channel> Channel::connect(MPI_Comm comm, std::size_t buffer_byte
   }
   // It must not stay pending: Open MPI 4.1 mixes up the messages of MPI_Comm_idup with those of the
   // user's later nonblocking collectives on `comm`, which then give wrong results.
-  for (Backoff backoff; channel->is_connecting();) backoff.after(channel->poll());
+  channel->wait_until([&] { return !channel->is_connecting(); });
   channel->advance_others();  // Those that have taken their leave may be done by now.
   return {channel.get(), [channel](Channel* /*same*/) { channel->leave(); }};
 }
@@ -152,7 +168,7 @@ void Channel::start(Task& task) {
 }
 
 void Channel::wait(const Task& task) {
-  for (Backoff backoff; !task.is_over();) backoff.after(poll(backoff.is_patient()));
+  wait_until([&] { return task.is_over(); });
 }
 
 void Channel::run(Task& task) {
@@ -166,13 +182,12 @@ AllreduceStats Channel::stats_of(const Task& task) {
   return task.stats();
 }
 
-bool Channel::poll(bool is_patient) {
+bool Channel::poll() {
   const auto turn = take_turn();
   {
     const std::scoped_lock lock(mutex_);
     user_ = std::this_thread::get_id();
     if (advance()) return true;
-    if (!is_patient) return false;
     count_idle_time();
   }
   return advance_others();

@@ -13,18 +13,6 @@
 
 namespace gradwire::mpi {
 
-/// A waiting rank soon leaves the core to others, and then sleeps, as ranks may outnumber the cores.
-class Backoff {
- public:
-  /// Tells whether it has waited for longer than a peer on another core takes to answer.
-  bool is_patient() const noexcept { return rounds_ >= kSpins; }
-  void after(bool has_moved);
-
- private:
-  static constexpr unsigned kSpins = 32;
-  unsigned rounds_ = 0;
-};
-
 class Channel {
  public:
   /// Use the next two.
@@ -48,7 +36,7 @@ class Channel {
   void run(Task& task);
   /// Advances this channel or, if it has to wait, the others. Returns whether it has done anything.
   /// After timeout() without progress, and a roll call, it breaks the channel.
-  bool poll(bool is_patient = true);
+  bool poll();
   /// Another thread may be advancing the task.
   AllreduceStats stats_of(const Task& task);
 
@@ -57,6 +45,8 @@ class Channel {
 
   static std::shared_ptr<Channel> connect(MPI_Comm comm, std::size_t buffer_bytes, bool is_private);
   static void finalize() noexcept;
+  template <typename Condition>
+  void wait_until(const Condition& is_met);
   bool is_connecting();
   void leave() noexcept;
   bool advance_others();

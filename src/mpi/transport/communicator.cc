@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "base/formatted.h"
+#include "base/threads/cpu_limits.h"
 #include "mpi/transport/networks.h"
 
 namespace gradwire::mpi {
@@ -84,6 +85,8 @@ void Communicator::introduce() {
       .layout = layouts_[0] ? layouts_[0]->address() : SharedSegment::Address(),
       .buffer = buffers_[0] ? buffers_[0]->address() : SharedSegment::Address(),
   };
+  for (const unsigned core : cores_of_process())
+    ranks_[rank_].cores[core / 64 % 4] |= std::uint64_t{1} << (core % 64);
   start_or(ranks_.data(), std::span(ranks_).size_bytes(), probed_, request_);
 }
 
@@ -104,6 +107,13 @@ void Communicator::locate() {
     std::iota(nodes_.begin(), nodes_.end(), 0U);
   }
   topology_ = {nodes_, world_};
+  const Introduction& own = ranks_[rank_];
+  const auto competes = [&](const Introduction& peer) {
+    return peer.identity.machine == own.identity.machine &&
+           std::inner_product(own.cores.begin(), own.cores.end(), peer.cores.begin(),
+                              std::uint64_t{0}, std::bit_or(), std::bit_and()) != 0;
+  };
+  is_oversubscribed_ = std::ranges::count_if(ranks_, competes) > std::ssize(cores_of_process());
 }
 
 /// Adds the node's other segments to this rank's own, and tells whether all are there.

@@ -56,6 +56,9 @@ class Communicator {
   /// networks by their speeds, and may send all short ones over the slowest.
   bool has_fragments(unsigned from, unsigned to) const noexcept;
 
+  /// Tells whether more ranks may run on this one's cores than it has. So it is until connected.
+  bool is_oversubscribed() const noexcept { return is_oversubscribed_; }
+
   /// Tells whether the ranks of every node have mapped each other's memory.
   bool shares_memory() const noexcept { return !layouts_.empty(); }
   /// The same, if all are on one node.
@@ -75,6 +78,7 @@ class Communicator {
     std::uint64_t protocol = 0;
     NodeIdentity identity;
     std::uint64_t is_on_one_network = 0;
+    std::array<std::uint64_t, 4> cores{};  ///< It may run on these, by their numbers modulo 256.
     SharedSegment::Address layout, buffer;
   };
 
@@ -95,6 +99,7 @@ class Communicator {
   std::optional<Error> nodes_error_;
   exchange::Topology topology_{{}, 1};
   std::vector<std::shared_ptr<SharedSegment>> layouts_, buffers_;
+  std::atomic<bool> is_oversubscribed_ = true;
   std::uint64_t unmapped_ = 0;  ///< Its two bits stand for those, on any rank.
 };
 
