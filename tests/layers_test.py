@@ -41,6 +41,8 @@ ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
 ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements transport/tcp.h.
 ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
 ALLOWED["mpi"] = {*ORDER, "store"}  # a library of its own: implements gradwire/mpi.h
+MPI_PARTS = ["mpi/transport", "mpi/collectives", "mpi/control", "mpi/averager"]
+ALLOWED |= {part: ALLOWED["mpi"] | set(MPI_PARTS[:i]) for i, part in enumerate(MPI_PARTS)}
 
 # The parts of src/lossless are its folders, and each pair of files at its top. This says which
 # others each may include. A part comes after all that it includes, so there is no cycle.
@@ -65,7 +67,7 @@ LOSSLESS_PARTS: dict[str, set[str]] = {
 # own here, as a program that uses one of them need not have the libraries of another.
 LIBRARIES = {
     "xxhash.h": {"base"},
-    "mpi.h": {"mpi", "gradwire/mpi.h", "examples"},
+    "mpi.h": {"mpi/transport", "gradwire/mpi.h", "gradwire/mpi_allreduce.h", "examples"},
     "nlohmann/": {"cli", "store", "nccl"},
     "CLI/": {"cli"},
     "nanobind/": {"python/bindings"},
@@ -388,3 +390,12 @@ def test_shared_code_comes_from_the_testbed(folder: str) -> None:
     uses_others = re.compile(rf'^ *(from |import |#include "[./]*)({others})\b', re.MULTILINE)
     sources = [path for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".h", ".cc")]
     assert {p.stem for p in sources if uses_others.search(p.read_text("utf-8"))} <= BENCHMARK_TESTS
+
+
+def test_only_the_transport_calls_mpi():
+    callers = {
+        path.relative_to(ROOT / "src/mpi").parts[0]
+        for path in files_under(ROOT, "src/mpi", CXX)
+        if re.search(r"\bMPI_[A-Z][a-z_]+\(", re.sub(r"//.*", "", path.read_text()))
+    }
+    assert callers == {"transport"}

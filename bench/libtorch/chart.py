@@ -10,7 +10,8 @@ from bench.libtorch.results import DGC, Row
 _BARS = {
     "buckets": ("MPI, buckets in a thread", "#bdbdbd"),
     "none": ("none: overlap only", "#9ecae1"),
-    "hhuff": ("hhuff: lossless", "#08519c"),
+    "hhuff": ("hhuff: always coded", "#4292c6"),
+    "auto": ("default", "#08306b"),
     DGC: ("dgc: lossy", "#e69f00"),
 }
 _OVER_THE_LINE = {"facecolor": "white", "edgecolor": "none", "pad": 0.5}

@@ -12,6 +12,7 @@ CONTENDERS = {
     "alone": "No exchange",
     "flat": "MPI, one buffer",
     "buckets": "MPI, buckets in a thread",
+    "auto": "Default",
     "none": "`none`",
     "hhuff": "`hhuff`",
     DGC: f"`{DGC}`",
@@ -20,7 +21,7 @@ HEAD = (
     "## The LSTM's head",
     "This share of its bytes has been passed to MPI when the recurrent pass ends, under `none`.",
 )
-_LOSSLESS = ("flat", "buckets", "none", "hhuff")
+_LOSSLESS = ("flat", "buckets", "auto", "none", "hhuff")
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ def tables(rows: Sequence[Row]) -> list[str]:
         speed_ups.append([*case, *(f"{row.speed_up(name):.2f}" for name in others)])
         medians = [f"{row.median(name):.0f}" for name in CONTENDERS]
         times.append([*case, *medians, str(len(row.milliseconds["flat"])), f"{_spread(row):.0%}"])
-        sent = [f"{statistics.mean(row.shares[name]):.2%}" for name in ("none", "hhuff", DGC)]
+        sent = [f"{statistics.mean(row.shares[name]):.2%}" for name in ("auto", "hhuff", DGC)]
         shares.append([*case, f"{row.gradient_bytes / 1e6:.1f}", *sent])
     heads = [[row.link, f"{min(1, statistics.median(row.head)):.2f}"] for row in rows if row.head]
     return [
@@ -95,6 +96,6 @@ def tables(rows: Sequence[Row]) -> list[str]:
         markdown_table([*heading, *CONTENDERS.values(), "Steps", "Spread"], times),
         "## Bytes sent",
         "These are shares of an uncompressed all-reduce.",
-        markdown_table([*heading, "Gradient, MB", "`none`", "`hhuff`", CONTENDERS[DGC]], shares),
+        markdown_table([*heading, "Gradient, MB", "Default", "`hhuff`", CONTENDERS[DGC]], shares),
         *([*HEAD, markdown_table(["Link", "Share"], heads)] if heads else []),
     ]

@@ -1,6 +1,6 @@
 """Time gradwire's all-reduce beside MPI_Allreduce, on emulated links. Needs root and iproute2.
 
-With --baseline, compare two builds of gradwire within one node instead, which needs neither.
+It compares the coders. bench.mpi.means has the default by size, and
 bench.mpi.layouts has several ranks on each node.
 """
 
@@ -78,31 +78,6 @@ def compare_with_mpi(args: argparse.Namespace, program: Program) -> list[str]:
     ]
 
 
-def compare_builds(args: argparse.Namespace, program: Program, baseline: Program) -> list[str]:
-    rows = []
-    contenders = {"mpi": "`MPI_Allreduce`", **CONTENDERS}
-    for data in args.data:
-        arguments = [*input_arguments(args, data, 2), "2", str(args.calls), *contenders]
-        old, new = [], []
-        for _ in range(args.jobs):
-            old.append(Job.parse(baseline.run_on_one_node(2, arguments)))
-            new.append(Job.parse(program.run_on_one_node(2, arguments)))
-            if old[-1].hashes != new[-1].hashes:
-                raise RuntimeError(f"{data}: the results of the two builds differ")
-        for name, label in contenders.items():
-            before, after = ([job.milliseconds[name] for job in jobs] for jobs in (old, new))
-            medians = statistics.median(before), statistics.median(after)
-            spread = lowest_and_highest([a / b for a, b in zip(before, after, strict=True)])
-            times = (f"{median:.1f}" for median in medians)
-            rows.append([data, label, *times, f"{medians[0] / medians[1]:.2f}", spread])
-    heading = ["Gradients", "Call", f"{baseline.version}, ms", "This build, ms", "Speed-up"]
-    return [
-        f"Two ranks of one node sum {args.mib} MiB under {program.mpi}. "
-        f"Times are medians over {args.jobs} jobs, and both builds give the same bits.",
-        markdown_table([*heading, "In single jobs"], rows),
-    ]
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
@@ -114,21 +89,15 @@ def main() -> None:
     add("--calls", type=positive, default=7, help="timed in a job, from 1 Gbit/s on (default: 7)")
     add("--captures", type=Path, default=CAPTURES, help="from bench.training.capture")
     add("--build", type=Path, default=ROOT / "build/release", help="which also selects the MPI")
-    add("--baseline", type=Path, help="the build folder of another checkout")
     add("--output", type=Path, default=OUTPUT / "mpi/links.md")
     args = parser.parse_args()
     about = machine.provenance()
     try:
         with tempfile.TemporaryDirectory() as folder:
-            program = Program.compile(args.build, Path(folder, "rank"))
-            if args.baseline:
-                baseline = Program.compile(args.baseline, Path(folder, "baseline"))
-                title, parts = "MPI within one node", compare_builds(args, program, baseline)
-            else:
-                title, parts = "MPI between nodes", compare_with_mpi(args, program)
+            parts = compare_with_mpi(args, Program.compile(args.build, Path(folder, "rank")))
     except RuntimeError as error:
         sys.exit(str(error))
-    print(write_report(args.output, title, about, *parts), end="")
+    print(write_report(args.output, "MPI between nodes", about, *parts), end="")
 
 
 if __name__ == "__main__":

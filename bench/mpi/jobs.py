@@ -40,19 +40,16 @@ _ONLY_THE_LINK = {
 @dataclass(frozen=True)
 class Job:
     milliseconds: dict[str, float]  #: each contender's median
-    hashes: dict[str, list[str]]  #: of each contender's results
     link_bytes: dict[str, float]  #: each contender's median on the busiest link
 
     @classmethod
     def parse(cls, output: str) -> "Job":
-        times, hashes, loads = defaultdict(list), defaultdict(list), defaultdict(list)
-        for name, milliseconds, result, link_bytes in map(str.split, output.splitlines()):
+        times, loads = defaultdict(list), defaultdict(list)
+        for name, milliseconds, link_bytes in map(str.split, output.splitlines()):
             times[name].append(float(milliseconds))
-            hashes[name].append(result)
             loads[name].append(float(link_bytes))
         return cls(
             {name: statistics.median(own) for name, own in times.items()},
-            dict(hashes),
             {name: statistics.median(own) for name, own in loads.items()},
         )
 

@@ -11,6 +11,8 @@
 #include <fstream>
 #include <functional>
 #include <iostream>
+#include <numeric>
+#include <random>
 #include <sstream>
 #include <stdexcept>
 
@@ -152,8 +154,12 @@ void fill(Buffer data, std::span<const std::uint8_t> values, std::size_t round) 
 void run_round(std::vector<Contender>& contenders, std::span<const std::uint8_t> values,
                std::size_t round) {
   std::optional<std::size_t> expected;
-  for (std::size_t k = 0; k < contenders.size(); ++k) {
-    Contender& one = contenders[(k + round) % contenders.size()];
+  // A call leaves the caches and the link's shaper in a state that may help the next one.
+  std::vector<std::size_t> order(contenders.size());
+  std::iota(order.begin(), order.end(), std::size_t{0});
+  std::ranges::shuffle(order, std::mt19937(round));
+  for (const std::size_t k : order) {
+    Contender& one = contenders[k];
     fill(one.data, values, round);
     MPI_Barrier(MPI_COMM_WORLD);
     const double start = MPI_Wtime();

@@ -103,7 +103,9 @@ def over_mpi(name: str) -> Callable[[Result], float]:
 def by_size(args: argparse.Namespace, program: Program, place: Place, names: dict[str, str]) -> str:
     sizes = [size for size in SIZES if size <= args.largest * MIB]
     jobs = {
-        data: [run(args, program, place, data, sizes, [*OPEN_MPI, *names]) for _ in range(args.jobs)]
+        data: [
+            run(args, program, place, data, sizes, [*OPEN_MPI, *names]) for _ in range(args.jobs)
+        ]
         for data in ("f32", "bf16")
     }
     rows = [
@@ -148,7 +150,9 @@ def choice(args: argparse.Namespace, program: Program) -> list[str]:
                 own = [job[size] for job in jobs]
                 coded = f"{sum(result.codes for result in own)} of {len(own)}"
                 ratios = (over_mpi("always"), over_mpi("never"), over_mpi("default"), over_better)
-                rows.append([data, str(link), name_of(size), coded, *(spread(own, r) for r in ratios)])
+                rows.append(
+                    [data, str(link), name_of(size), coded, *(spread(own, r) for r in ratios)]
+                )
     heading = ["Gradients", "Link", "Size", "Jobs that code", "Always", "Never", "Default"]
     return [
         "## The choice to code",
@@ -169,7 +173,10 @@ def compare_builds(args: argparse.Namespace, program: Program, baseline: Program
     rows = []
     for place, sizes in cases.items():
         pairs = [
-            [run(args, build, place, args.data[0], sizes, ["default"]) for build in (baseline, program)]
+            [
+                run(args, build, place, args.data[0], sizes, ["default"])
+                for build in (baseline, program)
+            ]
             for _ in range(args.jobs)
         ]
         for size in sizes:
@@ -208,7 +215,9 @@ def main() -> None:
                 baseline = Program.compile(args.baseline, Path(folder, "old"), source, _FLAGS)
                 what, parts = "the baseline's", compare_builds(args, program, baseline)
             else:
-                what = f"that of the fastest algorithm of {program.mpi} in the same job, on two ranks"
+                what = (
+                    f"that of the fastest algorithm of {program.mpi} in the same job, on two ranks"
+                )
                 parts = [part for name in args.parts for part in PARTS[name](args, program)]
     except RuntimeError as error:
         sys.exit(str(error))

@@ -4,7 +4,7 @@
 //
 // Rank r sums the floats in the file INPUT_PREFIX.r. INPUT_PREFIX.shapes has a line with the rows
 // and columns of each tensor in it. The contenders take turns. For each timed call, rank 0 prints
-// the contender, the milliseconds, a hash of the result, and the most bytes that a node's link has
+// the contender, the milliseconds, and the most bytes that a node's link has
 // carried in one direction.
 #include <algorithm>
 #include <array>
@@ -24,7 +24,6 @@
 #include <vector>
 
 #include "gradwire/mpi.h"
-#include "gradwire/version.h"
 
 namespace {
 
@@ -147,14 +146,12 @@ class Contenders {
       data.swap(sums_);
     } else if (name == "dgc") {
       dgc_.reduce(data);
-#if GRADWIRE_VERSION_NUMBER >= 1600  // --baseline compiles this file against earlier releases.
     } else if (name == "dgc_group") {
       if (!dgc_by_node_) {
         const auto group = gradwire::mpi::local_group(MPI_COMM_WORLD, Dgc::kSpec, tensors_);
         dgc_by_node_.emplace(tensors_, group.node(), group.node_count(), group);
       }
       dgc_by_node_->reduce(data);
-#endif
     } else if (name == "rank") {
       gradwire::mpi::allreduce(MPI_IN_PLACE, data.data(), count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD,
                                {.order = gradwire::SumOrder::rank});
@@ -217,7 +214,7 @@ void run(const std::vector<std::string>& arguments) {
       MPI_Bcast(&first_hash, 1, MPI_UINT64_T, 0, MPI_COMM_WORLD);
       if (hash != first_hash) throw std::runtime_error(name + ": the ranks' results differ");
       if (rank == 0 && round >= warm_up)
-        std::cout << name << ' ' << 1e3 * seconds << ' ' << hash << ' ' << busiest << '\n';
+        std::cout << name << ' ' << 1e3 * seconds << ' ' << busiest << '\n';
     }
   }
 }

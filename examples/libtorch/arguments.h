@@ -12,7 +12,7 @@
 
 inline constexpr std::string_view kUsage = R"(Usage: mpirun -n RANKS train_vgg [OPTIONS] [SPEC]
 
-Trains VGG16 on Fashion-MNIST. SPEC names a method, such as hhuff (the default) or dgc.
+Trains VGG16 on Fashion-MNIST. SPEC names a method, such as hhuff or dgc (default: auto).
 
   --steps N          Train until step N (default: 300).
   --batch N          Take N images per rank and step (default: 32).
@@ -23,7 +23,7 @@ Trains VGG16 on Fashion-MNIST. SPEC names a method, such as hhuff (the default) 
 )";
 
 struct Arguments {
-  std::string spec = "hhuff";
+  std::string spec = "auto";
   std::int64_t steps = 300, batch = 32, width = 64, nan_at = 0;
   std::filesystem::path checkpoint, data = "/usr/share/datasets/fashion-mnist";
   bool wants_help = false;

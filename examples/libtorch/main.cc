@@ -1,5 +1,5 @@
 // Trains VGG16 with LibTorch over MPI:
-//   mpirun -n 2 build/train_vgg hhuff
+//   mpirun -n 2 build/train_vgg
 // docs/guide/cpp.md walks through the program.
 #include <algorithm>
 #include <array>
@@ -118,7 +118,7 @@ void train(const Arguments& arguments, World world) {
 
 int main(int argc, char** argv) {
   int provided = 0;
-  MPI_Init_thread(&argc, &argv, MPI_THREAD_SERIALIZED, &provided);
+  MPI_Init_thread(&argc, &argv, MPI_THREAD_MULTIPLE, &provided);
   World world;
   MPI_Comm_rank(MPI_COMM_WORLD, &world.rank);
   MPI_Comm_size(MPI_COMM_WORLD, &world.size);

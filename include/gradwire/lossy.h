@@ -19,7 +19,7 @@ namespace gradwire {
 namespace exchange {
 struct LossyParameters;  // of the library itself
 struct NodeStages;
-}
+}  // namespace exchange
 
 /// True for a spec that names a lossy method, whatever its parameters, or has a rule that does;
 /// false for "lossless", "none" and unknown names.

@@ -1,6 +1,6 @@
 // All-reduces over MPI, in MPI's order of arguments: exact, in a stated order, compressed where
-// that pays; and means by a lossy method. Of the component `mpi`: find_package(gradwire COMPONENTS mpi),
-// target gradwire::mpi. See docs/guide/mpi.md.
+// that pays; and means by a lossy method. Of the component `mpi`: find_package(gradwire COMPONENTS
+// mpi), target gradwire::mpi. See docs/guide/mpi.md.
 #pragma once
 
 #include <chrono>
@@ -101,13 +101,13 @@ class Request {
 /// way. Only a timeout, a call before MPI_Init, or with no intracommunicator, throws on its own
 /// rank alone. The first call on a communicator duplicates it, which all ranks wait for.
 AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count,
-                        MPI_Datatype datatype,  ///< MPI_FLOAT or MPI_DOUBLE
-                        MPI_Op op,              ///< MPI_SUM
-                        MPI_Comm comm, const Options& options = {});
+                         MPI_Datatype datatype,  ///< MPI_FLOAT or MPI_DOUBLE
+                         MPI_Op op,              ///< MPI_SUM
+                         MPI_Comm comm, const Options& options = {});
 
 /// The same for DType::bf16 and f16, which MPI has no name for, and f32 and f64.
-AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype, MPI_Op op,
-                        MPI_Comm comm, const Options& options = {});
+AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype,
+                         MPI_Op op, MPI_Comm comm, const Options& options = {});
 
 /// The same without waiting; buffers are the library's until the request is done. Calls of one
 /// communicator are carried out one after the other, in their order, which all ranks share.
@@ -135,7 +135,7 @@ LocalGroup local_group(MPI_Comm comm, std::string_view spec,
 /// not finite, `transport` where methods, tensors, steps or `keep` differ. After an error the
 /// bucket has been reset. The mean may include momentum: see LossyState::momentum.
 AllreduceStats allreduce(LossyBucket& bucket, void* data, MPI_Comm comm,
-                        const LossyStep& facts = {});
+                         const LossyStep& facts = {});
 /// The same without waiting; the bucket, its state and `data` stay until the request is done.
 [[nodiscard]] Request iallreduce(LossyBucket& bucket, void* data, MPI_Comm comm,
                                  const LossyStep& facts = {});

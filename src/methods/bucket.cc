@@ -14,8 +14,8 @@
 #include "exchange/lossy/clipping.h"
 #include "exchange/lossy/local_group.h"
 #include "methods/locked_exchange.h"
-#include "methods/row_slice.h"
 #include "methods/node_stages.h"
+#include "methods/row_slice.h"
 #include "methods/state.h"
 
 namespace gradwire {

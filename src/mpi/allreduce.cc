@@ -1,9 +1,8 @@
 // The all-reduces of gradwire/mpi.h, gradwire/mpi_allreduce.h, and local_group.
-#include "gradwire/mpi_allreduce.h"
-
 #include "base/formatted.h"
 #include "base/never_destroyed.h"
 #include "exchange/exact/settings.h"
+#include "gradwire/mpi_allreduce.h"
 #include "mpi/collectives/local_group.h"
 #include "mpi/control/allreduce_call.h"
 #include "mpi/control/channel.h"
@@ -90,22 +89,32 @@ AllreduceStats run_allreduce(MPI_Comm comm, const AllreduceCall::Arguments& argu
 
 Request iallreduce(const void* sendbuf, void* recvbuf, MPI_Count count, MPI_Datatype datatype,
                    MPI_Op op, MPI_Comm comm, const Options& options) {
-  return Starter::start(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = datatype, .op = op}, options);
+  return Starter::start(
+      comm,
+      {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = datatype, .op = op},
+      options);
 }
 
 Request iallreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype, MPI_Op op,
                    MPI_Comm comm, const Options& options) {
-  return Starter::start(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = dtype, .op = op}, options);
+  return Starter::start(
+      comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = dtype, .op = op},
+      options);
 }
 
 AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, MPI_Datatype datatype,
                          MPI_Op op, MPI_Comm comm, const Options& options) {
-  return run_allreduce(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = datatype, .op = op}, options);
+  return run_allreduce(
+      comm,
+      {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = datatype, .op = op},
+      options);
 }
 
 AllreduceStats allreduce(const void* sendbuf, void* recvbuf, MPI_Count count, DType dtype,
                          MPI_Op op, MPI_Comm comm, const Options& options) {
-  return run_allreduce(comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = dtype, .op = op}, options);
+  return run_allreduce(
+      comm, {.sendbuf = sendbuf, .recvbuf = recvbuf, .count = count, .datatype = dtype, .op = op},
+      options);
 }
 
 Request iallreduce(LossyBucket& bucket, void* data, MPI_Comm comm, const LossyStep& facts) {

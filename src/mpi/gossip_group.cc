@@ -33,10 +33,12 @@ class GossipRound final : public Task {
     } catch (...) {
       const Error error = current_error();
       FailureReport::abandon(*context_, error.kind(), error.what());
-      return fail_with({error.kind(), formatted("rank {}: {}", context_->communicator->rank(), error.what())});
+      return fail_with(
+          {error.kind(), formatted("rank {}: {}", context_->communicator->rank(), error.what())});
     }
     if (!failure_) failure_ = context_->streams.look_at_any(Tag::abandoned);
-    const auto error = failure_ ? FailureReport::read_abandonment(*context_, *failure_) : std::nullopt;
+    const auto error =
+        failure_ ? FailureReport::read_abandonment(*context_, *failure_) : std::nullopt;
     return error ? fail_with(*error) : Progress::none;
   }
 
@@ -116,7 +118,8 @@ class GossipGroup::State {
       : channel_(Channel::open(comm)) {
     const Communicator& communicator = channel_->communicator();
     Comparison comparison("gossip", [&] {
-      gossip_ = std::make_unique<Gossip>(spec, tensors, communicator.rank(), communicator.world(), graph);
+      gossip_ =
+          std::make_unique<Gossip>(spec, tensors, communicator.rank(), communicator.world(), graph);
       return gossip_->agreement();
     });
     channel_->run(comparison);

@@ -54,7 +54,8 @@ TEST(Agreement, VotesByAllReduceOnlyAmongMoreThanEightRanks) {
   for (const int votes : {1, 2}) {  // Only a coded call can fail on the way.
     const int reductions = interposed().nonblocking_allreduces;
     const std::int64_t ballots = interposed().ballots;
-    Problem(DType::f32, 10, {.compress = votes == 2 ? kCoded : CompressOptions()}, 91).expect_right(comm.get());
+    Problem(DType::f32, 10, {.compress = votes == 2 ? kCoded : CompressOptions()}, 91)
+        .expect_right(comm.get());
     EXPECT_EQ(interposed().nonblocking_allreduces - reductions, world_size() > 8 ? votes : 0);
     EXPECT_EQ(interposed().ballots - ballots, world_size() > 8 ? 0 : votes * (world_size() - 1));
   }

@@ -51,22 +51,26 @@ TEST(Allreduce, SplitsLargeBuffers) {
   const std::vector<BucketTensor> tensors = {{{130, 100}}, {{5000}}, {{537}}};
   for (const std::uint64_t split : {2500, 4096, 18536}) {
     Problem(DType::f32, 18537, {.compress = kCoded, .split_elements = split}, 5).expect_right();
-    Problem(DType::bf16, 18537, {.compress = kCoded, .mean = true, .tensors = tensors, .split_elements = split}, 6)
+    Problem(DType::bf16, 18537,
+            {.compress = kCoded, .mean = true, .tensors = tensors, .split_elements = split}, 6)
         .expect_right();
   }
 }
 
 TEST(Allreduce, IsRightFromStepToStepWhateverTheSizesWereBefore) {
   for (std::uint64_t step = 0; step < 6; ++step) {
-    Problem(DType::bf16, 3000, {.compress = kCoded, .piece_elements = 300}, 100 + step).expect_right();
-    Problem(DType::f32, 20000, {.compress = kCoded, .split_elements = 7000}, 200 + step / 2).expect_right();
+    Problem(DType::bf16, 3000, {.compress = kCoded, .piece_elements = 300}, 100 + step)
+        .expect_right();
+    Problem(DType::f32, 20000, {.compress = kCoded, .split_elements = 7000}, 200 + step / 2)
+        .expect_right();
   }
 }
 
 TEST(Allreduce, IsRightWithMoreKindsOfCallsThanAreKept) {
   for (int round = 0; round < 2; ++round) {
     for (std::uint64_t count = 1; count <= 66; ++count)
-      Problem(DType::f32, count, {.compress = kCoded, .route = Route::gather_merge}, count).expect_right();
+      Problem(DType::f32, count, {.compress = kCoded, .route = Route::gather_merge}, count)
+          .expect_right();
   }
 }
 

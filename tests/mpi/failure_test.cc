@@ -134,7 +134,8 @@ class Damage : public ::testing::TestWithParam<bool> {
   }
 
   Problem problem_{DType::f32, 3000,
-                   Options{.compress = kCoded, .route = GetParam() ? mpi::Route::gather_merge : mpi::Route::two_shot,
+                   Options{.compress = kCoded,
+                           .route = GetParam() ? mpi::Route::gather_merge : mpi::Route::two_shot,
                            .piece_elements = 600 / std::max(world_size(), 4U),
                            .split_elements = 2000},
                    40};
@@ -162,7 +163,8 @@ TEST_P(Damage, OfALengthIsATransportErrorOnAllRanks) {
 /// Large messages wait for their receiver: one that has stopped must still take them.
 TEST_P(Damage, LeavesNoLargeMessageBehind) {
   const mpi::Route route = problem_.options.route;
-  problem_ = Problem(DType::f64, 200000, {.compress = kCoded, .route = route, .piece_elements = 20000}, 41);
+  problem_ = Problem(DType::f64, 200000,
+                     {.compress = kCoded, .route = route, .piece_elements = 20000}, 41);
   run(1, [](Bytes& bytes) { bytes[100] ^= 1; }, ErrorKind::corrupt);
   run(0, [](Bytes& bytes) { bytes[0] ^= 1; }, ErrorKind::corrupt);
 }

@@ -93,11 +93,13 @@ TEST_F(Fragments, CarryLosslessCallsOnlyBetweenNodes) {
 
 TEST_F(Fragments, CarryUncodedCallsFromTheCallersBuffer) {
   const LabeledComm comm(std::to_string(world_rank()));
-  const mpi::Options options{.compress = {.coder = Coder::stored}, .route = mpi::Route::gather_merge};
+  const mpi::Options options{.compress = {.coder = Coder::stored},
+                             .route = mpi::Route::gather_merge};
   const Problem problem(DType::f32, 3 * kFragment / 4 + 1, options, 72);
   Bytes result(problem.input.size());
   const std::int64_t before = interposed().uncoded_sends;
-  mpi::allreduce(problem.input.data(), result.data(), problem.mpi_count(), MPI_FLOAT, MPI_SUM, comm.get(), options);
+  mpi::allreduce(problem.input.data(), result.data(), problem.mpi_count(), MPI_FLOAT, MPI_SUM,
+                 comm.get(), options);
   EXPECT_TRUE(result == problem.expected);
   EXPECT_EQ(interposed().uncoded_sends - before, 4 * (world_size() - 1));
   EXPECT_EQ(interposed().last_uncoded, &problem.input[3 * kFragment]);
@@ -137,7 +139,8 @@ TEST_F(Fragments, BeginOneByteAboveTheLimit) {
     Bytes coded = noise(2 * count);
     Bytes uncoded = coded;
     auto sent = lengths_sent_by([&] { problem.run(coded.data(), comm.get()); });
-    mpi::allreduce(MPI_IN_PLACE, uncoded.data(), problem.mpi_count(), DType::bf16, MPI_SUM, MPI_COMM_WORLD);
+    mpi::allreduce(MPI_IN_PLACE, uncoded.data(), problem.mpi_count(), DType::bf16, MPI_SUM,
+                   MPI_COMM_WORLD);
     EXPECT_TRUE(coded == uncoded);
     EXPECT_EQ(sent[(world_rank() + 1) % world_size()], expected);
   };

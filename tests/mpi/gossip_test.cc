@@ -105,7 +105,8 @@ TEST(Gossip, ASilentNeighborTimesOut) {
   const auto usual = mpi::timeout();
   mpi::set_timeout(std::chrono::milliseconds(20));
   if (world_rank() != 0) {
-    EXPECT_THAT(first_failure(group, replica_of(1)), ::testing::HasSubstr("0.02 s waiting for rank"));
+    EXPECT_THAT(first_failure(group, replica_of(1)),
+                ::testing::HasSubstr("0.02 s waiting for rank"));
   }
   mpi::set_timeout(usual);
   MPI_Barrier(MPI_COMM_WORLD);

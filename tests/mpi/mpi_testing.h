@@ -35,7 +35,8 @@ inline Bytes reference_on_nodes(DType dtype, const std::vector<Bytes>& inputs,
   std::vector<std::vector<Bytes>> by_node;
   std::map<unsigned, std::size_t> numbers;
   for (std::size_t r = 0; r < nodes.size(); ++r) {
-    by_node.resize(std::max(by_node.size(), numbers.try_emplace(nodes[r], numbers.size()).first->second + 1));
+    by_node.resize(
+        std::max(by_node.size(), numbers.try_emplace(nodes[r], numbers.size()).first->second + 1));
     by_node[numbers[nodes[r]]].push_back(inputs[r]);
   }
   std::vector<Bytes> terms = inputs;

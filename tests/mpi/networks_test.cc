@@ -109,8 +109,7 @@ TEST_F(Networks, DecideOnEachRankWhetherItSendsFragments) {
     EXPECT_EQ(longest > mpi::kFragmentBytes, has_choice) << name;
   };
   expect_lengths("lossless", [&] {
-    Problem(DType::f64, 160000, {.compress = kCoded}, 72)
-        .expect_right(comm.get());
+    Problem(DType::f64, 160000, {.compress = kCoded}, 72).expect_right(comm.get());
   });
   std::mt19937 random(world_rank());
   std::normal_distribution<float> normal;

@@ -9,7 +9,8 @@ TEST(MpiNodes, ChangeNoBitsAndSendLessThanARing) {
   for (const unsigned node : {world_rank() / 2, world_rank() % 2}) {
     const LabeledComm comm(std::to_string(node));
     for (const SumOrder order : {SumOrder::rank, SumOrder::gloo}) {
-      const Problem problem(DType::f32, 30000, {.compress = kCoded, .order = order, .piece_elements = 999}, 1);
+      const Problem problem(DType::f32, 30000,
+                            {.compress = kCoded, .order = order, .piece_elements = 999}, 1);
       Bytes buffer = problem.input;
       std::uint64_t bytes = problem.run(buffer.data(), comm.get()).between_nodes;
       EXPECT_TRUE(buffer == problem.expected);

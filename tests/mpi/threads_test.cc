@@ -46,7 +46,8 @@ TEST_F(Threads, CodeAsManyPiecesAtOnceAsEachCallAsksFor) {
   if (world_size() == 1) GTEST_SKIP();
   for (const Route route : {Route::two_shot, Route::gather_merge}) {
     const LabeledComm comm("");
-    Problem problem(DType::f32, 20000, {.compress = kCoded, .route = route, .piece_elements = 500}, 81);
+    Problem problem(DType::f32, 20000, {.compress = kCoded, .route = route, .piece_elements = 500},
+                    81);
     for (const int threads : {1, 3, 1, 4, 2}) {
       problem.options.compress.threads = threads;
       EXPECT_EQ(largest_batch(problem, comm.get()), threads);
@@ -96,7 +97,8 @@ TEST_F(Threads, MayDifferBetweenCallsAndRanks) {
 
 TEST_F(Threads, FollowAChangeOfTheRoundingDirection) {
   const LabeledComm comm("");
-  Problem problem(DType::f32, 200000, {.compress = kCoded, .mean = true, .piece_elements = 2000}, 85);
+  Problem problem(DType::f32, 200000, {.compress = kCoded, .mean = true, .piece_elements = 2000},
+                  85);
   const auto mean = [&](int threads) {
     problem.options.compress.threads = threads;
     Bytes buffer = problem.input;

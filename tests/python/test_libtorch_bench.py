@@ -30,8 +30,10 @@ def output_of(**hashes):
 
 def test_speed_ups_are_of_medians_over_one_buffer():
     report = "\n".join(results.tables(results.parse(output_of(), "VGG16", "One node")))
-    assert "| VGG16 | One node | 32 | 2.00 | 0.67 | 0.50 | 0.40 | 0.33 |" in report
-    assert "| VGG16 | One node | 128 | 128 | 256 | 384 | 512 | 640 | 768 | 3 | 900% |" in report
+    assert "| VGG16 | One node | 32 | 2.00 | 0.67 | 0.50 | 0.40 | 0.33 | 0.29 |" in report
+    assert (
+        "| VGG16 | One node | 128 | 128 | 256 | 384 | 512 | 640 | 768 | 896 | 3 | 900% |" in report
+    )
 
 
 @pytest.mark.parametrize(
@@ -86,8 +88,10 @@ def test_narrow_models_give_a_report_and_a_chart(tmp_path):
         ["GELU perceptron", "One node", "128"],
         ["LSTM", "One node", "32"],
     ]
-    for none, hhuff, dgc in ([float(cell[:-1]) for cell in row[4:]] for row in rows):
-        assert dgc < 10 < hhuff < 90 < 100 <= none < 101
+    for row in rows:
+        default, hhuff, dgc = (float(cell[:-1]) for cell in row[4:])
+        assert dgc < 10 < hhuff < 90
+        assert 99.9 < default < 100.1 if row[1] == "One node" else default < 90
     assert (tmp_path / "steps.png").read_bytes().startswith(b"\x89PNG")
 
 

@@ -24,7 +24,8 @@ def bench(tmp_path):
     files.save_file({"w": gradient}, tmp_path / "gpt2-f32.safetensors")
 
     def run(*options, module="bench.mpi", marker="| f32 |"):
-        command = [sys.executable, "-m", module, "--mib=1", "--calls=1"]
+        command = [sys.executable, "-m", module, "--mib=1"]
+        command += ["--seconds=0", "--largest=1"] if module.endswith("means") else ["--calls=1"]
         command += ["--data=f32", f"--captures={tmp_path}", f"--output={tmp_path}/report.md"]
         subprocess.run([*command, *options], cwd=ROOT, check=True)
         lines = (tmp_path / "report.md").read_text().splitlines()
@@ -64,9 +65,15 @@ def test_speed_ups_are_over_the_faster_of_plain_and_tuned_mpi(bench):
         assert speed_up <= (min(plain, tuned) + 0.05) / (own - 0.05) + 0.005
 
 
-def test_a_build_gives_the_same_bits_as_itself_within_one_node(bench):
-    rows = bench("--jobs=1", f"--baseline={BUILD}")
-    assert [row[1] for row in rows] == ["`MPI_Allreduce`", "Default", "Level 2 with shapes", "DGC"]
+def test_means_are_timed_by_size_and_are_coded_on_a_slow_link(bench):
+    needs_namespaces()
+    if "open-mpi" not in subprocess.check_output(["mpiexec", "--version"], text=True):
+        pytest.skip("needs Open MPI")
+    options = ["--jobs=1", "--links=200mbit", "--parts", "node", "choice"]
+    one_node, choice = bench(*options, module="bench.mpi.means", marker=" 1 MiB |")
+    assert one_node[0] == "1 MiB"
+    assert all(float(cell.split()[0]) > 0 for cell in one_node[1:])
+    assert choice[:4] == ["f32", "200 Mbit/s", "1 MiB", "1 of 1"]
 
 
 def test_the_cost_per_tensor_is_a_ratio_for_each_language():

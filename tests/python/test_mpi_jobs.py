@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import time
@@ -57,19 +58,24 @@ int main(int, char** argv) {
 pytestmark = [pytest.mark.slow, pytest.mark.mpi]
 
 
+LIBRARIES = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a", "-lzstd", "-ldl"]
+
+
+def compile_job(folder, name, source):
+    (folder / f"{name}.cc").write_text(source)
+    command = ["mpicxx", "-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{ROOT}/include"]
+    subprocess.run([*command, f"{name}.cc", *LIBRARIES, "-o", name], cwd=folder, check=True)
+    return folder / name
+
+
 @pytest.fixture(scope="module")
 def program(tmp_path_factory):
-    libraries = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a", "-lzstd"]
-    if not libraries[0].exists():
+    if not LIBRARIES[0].exists():
         pytest.skip("needs a build with MPI")
     needs_program("mpirun")
     if "open-mpi" not in subprocess.check_output(["mpirun", "--version"], text=True):
         pytest.skip("needs Open MPI")
-    folder = tmp_path_factory.mktemp("mpi_jobs")
-    (folder / "job.cc").write_text(SOURCE)
-    command = ["mpicxx", "-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{ROOT}/include"]
-    subprocess.run([*command, "job.cc", *libraries, "-ldl", "-o", "job"], cwd=folder, check=True)
-    return folder / "job"
+    return compile_job(tmp_path_factory.mktemp("mpi_jobs"), "job", SOURCE)
 
 
 def run_job(command, variables):
@@ -92,6 +98,117 @@ def test_a_job_with_threads_ends_with_its_own_status(program, ending, status):
     command = ["mpirun", "--oversubscribe", "--bind-to", "none", "-n", 2, program, ending]
     done = run_job(command, {"OMPI_MCA_btl": "self,vader"})
     assert done.returncode == status, done.stderr
+
+
+C_SOURCE = r"""
+#define _GNU_SOURCE
+#include <gradwire/mpi_allreduce.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+enum { kCount = 20000001 }; /* This is more than a container's /dev/shm holds. */
+
+static int maps_peer(void) {
+  char line[512];
+  int segments = 0;
+  FILE* maps = fopen("/proc/self/maps", "r");
+  while (maps && fgets(line, sizeof line, maps)) segments += strstr(line, "memfd:gradwire") != NULL;
+  return segments > 1;
+}
+
+int main(int argc, char** argv) {
+  int rank = 0, wrong = 0;
+  MPI_Init(&argc, &argv);
+  MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+  float* values = malloc(kCount * sizeof *values);
+  for (int i = 0; i < kCount; ++i) values[i] = (float)(i % 1000 + rank);
+  gradwire_mpi_allreduce(MPI_IN_PLACE, values, kCount, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+  for (int i = 0; i < kCount; ++i) wrong += values[i] != (float)(2 * (i % 1000) + 1);
+  printf("%d wrong, shared %d\n", wrong, maps_peer());
+  fflush(stdout);
+  MPI_Barrier(MPI_COMM_WORLD);
+  if (strcmp(argv[1], "kill") == 0) raise(SIGKILL);
+  if (strcmp(argv[1], "once_more") == 0 && rank == 0)
+    gradwire_mpi_allreduce(MPI_IN_PLACE, values, kCount, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+  return MPI_Finalize();
+}
+"""
+TWO_RANKS = ["mpirun", "--oversubscribe", "--bind-to", "none", "-n", 2]
+
+
+@pytest.fixture(scope="module")
+def c_program(program):
+    (program.parent / "sum.c").write_text(C_SOURCE)
+    command = ["mpicc", "-std=c99", "-O1", "-pthread", f"-I{ROOT}/include", "sum.c", *LIBRARIES]
+    subprocess.run([*command, "-lstdc++", "-lm", "-o", "sum"], cwd=program.parent, check=True)
+    return program.parent / "sum"
+
+
+def needs_namespaces(*kinds):
+    if os.geteuid() or subprocess.run(["unshare", *kinds, "true"], check=False).returncode:
+        pytest.skip("needs root and namespaces")
+
+
+def test_a_killed_job_needs_no_dev_shm_and_leaves_nothing_there(c_program, tmp_path):
+    needs_namespaces("--mount")
+    script = 'mount -t tmpfs -o size=64k none /dev/shm && { "$@"; ls -A /dev/shm; }'
+    command = ["unshare", "--mount", "sh", "-c", script, "sh", *TWO_RANKS, c_program, "kill"]
+    variables = {"OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
+    done = run_job(command, variables | {"TMPDIR": str(tmp_path)})
+    assert done.stdout == 2 * "0 wrong, shared 1\n", done.stderr
+
+
+def test_ranks_that_cannot_see_each_others_memory_send_messages(c_program):
+    """Both ranks have the same process number there, so each would find its own memory."""
+    needs_namespaces("--pid", "--fork", "--mount-proc")
+    command = [*TWO_RANKS, "unshare", "--pid", "--fork", "--mount-proc", c_program, "finalize"]
+    done = run_job(command, {"OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"})
+    assert (done.returncode, done.stdout) == (0, 2 * "0 wrong, shared 0\n"), done.stderr
+
+
+def test_a_rank_that_has_called_finalize_is_noticed(c_program):
+    done = run_job([*TWO_RANKS, c_program, "once_more"], {"OMPI_MCA_btl": "self,vader"})
+    assert done.returncode not in (0, 124)
+    assert "rank 1 has finished without making this call" in done.stderr
+
+
+UCX_SOURCE = r"""
+#include <gradwire/averager.h>
+
+#include <iostream>
+
+int main(int, char** argv) {
+  int level = 0;
+  MPI_Init_thread(nullptr, nullptr, argv[1][0] == 'm' ? MPI_THREAD_MULTIPLE : MPI_THREAD_SERIALIZED,
+                  &level);
+  gradwire::mpi::GradientAverager averager(MPI_COMM_WORLD, {{.name = "w", .shape = {100000}}});
+  auto gradient = averager.shared_buffer();
+  averager.begin(gradient);
+  averager.finish();
+  for (const std::string& warning : averager.take_warnings()) std::cout << warning << '\n';
+  MPI_Finalize();  // The averager outlives it.
+}
+"""
+
+
+def test_no_thread_is_started_for_a_single_threaded_ucx_worker(program):
+    about = subprocess.check_output(["ompi_info", "--parsable"], text=True)
+    release = re.search(r"ompi:version:full:(\d+)\.(\d+)\.(\d+)", about).groups()
+    if "mca:pml:ucx" not in about or tuple(map(int, release)) >= (4, 1, 7):
+        pytest.skip("needs Open MPI before 4.1.7 with UCX")
+    job = compile_job(program.parent, "ucx", UCX_SOURCE)
+    ucx = {"OMPI_MCA_pml": "ucx", "OMPI_MCA_pml_ucx_tls": "any", "OMPI_MCA_btl": "self"}
+    ucx |= {"OMPI_MCA_pml_ucx_devices": "any", "UCX_TLS": "posix,self"}
+    for level, variables, warns in [
+        ("serial", ucx, True),
+        ("multi", ucx, False),
+        ("serial", {}, False),
+    ]:
+        done = run_job([*TWO_RANKS, job, level], {"OMPI_MCA_btl": "self,vader"} | variables)
+        assert done.returncode == 0, done.stderr
+        assert ("needs MPI_THREAD_MULTIPLE" in done.stdout) if warns else not done.stdout
 
 
 def add_second_network(spaces, device):

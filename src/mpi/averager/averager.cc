@@ -190,7 +190,8 @@ void GradientAverager::load_all(std::span<const std::vector<std::uint8_t>> saved
 void GradientAverager::save_checkpoint(const std::filesystem::path& folder,
                                        std::span<const std::uint8_t> model,
                                        std::span<const SeenGradient> left) {
-  write_checkpoint(state_->ranks("save_checkpoint"), folder, model, [&] { return save_seen(left); });
+  write_checkpoint(state_->ranks("save_checkpoint"), folder, model,
+                   [&] { return save_seen(left); });
 }
 
 std::optional<std::vector<std::uint8_t>> GradientAverager::load_checkpoint(

@@ -115,7 +115,8 @@ void LossyMeans::check_finite(std::size_t parameter, ByteSpan gradient) const {
 }
 
 std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
-                              std::span<const std::uint8_t> is_used, const Weighting& weighting) {
+                                                 std::span<const std::uint8_t> is_used,
+                                                 const Weighting& weighting) {
   const Bucket& bucket = layout_->buckets()[index];
   const bool is_widened = bucket.dtype == DType::f16 && (loss_scale_ || !weighting.is_even);
   set_dtype(index, is_widened ? DType::f32 : bucket.dtype);

@@ -31,10 +31,12 @@ class LossyMeans {
   bool takes(std::size_t bucket) const { return buckets_.contains(bucket); }
   // NOLINTNEXTLINE(*-optional-access): the constructor sets it
   LossyBucket& bucket(std::size_t index) { return buckets_.at(index).bucket.value(); }
-  /// Returns the values that such a bucket averages. Without a loss scale, it throws invalid_argument
-  /// for a gradient that is not finite and that the method would pass on without looking at it.
+  /// Returns the values that such a bucket averages. Without a loss scale, it throws
+  /// invalid_argument for a gradient that is not finite and that the method would pass on without
+  /// looking at it.
   std::span<std::uint8_t> begin_bucket(std::size_t index, std::span<std::uint8_t> buffer,
-                    std::span<const std::uint8_t> is_used, const Weighting& weighting);
+                                       std::span<const std::uint8_t> is_used,
+                                       const Weighting& weighting);
   /// See Reducer::end.
   void end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor);
   /// Returns what this rank has found in the step's buckets, as flags.

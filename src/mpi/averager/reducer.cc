@@ -16,9 +16,10 @@ void Reducer::connect(const Communicator& communicator) {
   }
   if (!spec_->is_auto() || !CodingChoice::is_open(communicator, layout_->bytes())) return;
   std::vector<float> values(8192);
-  std::ranges::generate(values, [random = std::minstd_rand(), normal = std::normal_distribution<float>()]() mutable {
-    return normal(random);
-  });
+  std::ranges::generate(
+      values, [random = std::minstd_rand(), normal = std::normal_distribution<float>()]() mutable {
+        return normal(random);
+      });
   const DType dtype = sent_dtype(std::ranges::max(layout_->buckets(), {}, &Bucket::bytes));
   Bytes made_up(values.size() * element_size(dtype));
   convert_elements(bytes_of(values), DType::f32, made_up, dtype);
@@ -36,12 +37,15 @@ bool Reducer::codes(const Link& link) const {
   return spec_->is_lossy || spec_->compress.coder != Coder::stored;
 }
 
-Algorithm Reducer::algorithm(const Link& link) const { return plans_.front().algorithm(codes(link)); }
+Algorithm Reducer::algorithm(const Link& link) const {
+  return plans_.front().algorithm(codes(link));
+}
 
 std::size_t Reducer::copied_bytes(std::size_t index) const {
   const Bucket& bucket = layout_->buckets()[index];
   if (is_lossy(index)) return bucket.dtype == DType::f16 ? 2 * bucket.bytes : 0;
-  return bucket.dtype == DType::f16 || sent_dtype(bucket) != bucket.dtype ? plans_[index].bytes() : 0;
+  return bucket.dtype == DType::f16 || sent_dtype(bucket) != bucket.dtype ? plans_[index].bytes()
+                                                                          : 0;
 }
 
 std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
@@ -72,8 +76,10 @@ std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
     choice_->sample(*context.communicator, dtype, sent, 1);
   std::unique_ptr<Sequence> mean = plans_[index].start(
       context, Buffers::in_place(sent),
-      codes(context.link) ? std::optional(effective_options(spec_->compress)) : std::nullopt, terms);
-  if (cast) mean->then([=, to = bucket.dtype, kept = cast] { convert_elements(sent, dtype, data, to); });
+      codes(context.link) ? std::optional(effective_options(spec_->compress)) : std::nullopt,
+      terms);
+  if (cast)
+    mean->then([=, to = bucket.dtype, kept = cast] { convert_elements(sent, dtype, data, to); });
   return mean;
 }
 

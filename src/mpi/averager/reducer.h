@@ -35,7 +35,8 @@ class Reducer {
   /// whether this rank has used it.
   std::unique_ptr<Collective> start(Context& context, std::size_t index,
                                     std::span<std::uint8_t> buffer,
-                                    std::span<const std::uint8_t> is_used, const Weighting& weighting);
+                                    std::span<const std::uint8_t> is_used,
+                                    const Weighting& weighting);
   /// Once that is done, this leaves the mean in the buffer. It is multiplied by `factor`, unless it
   /// comes from error feedback.
   void end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const;

@@ -52,14 +52,16 @@ GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
 }
 
 const Layout& GradientAverager::State::meet() {
-  ranks_.agree(kAveragerName, [&] { return refusal_ ? throw Error(*refusal_) : method_->describe(); });
+  ranks_.agree(kAveragerName,
+               [&] { return refusal_ ? throw Error(*refusal_) : method_->describe(); });
   return layout();
 }
 
 std::shared_ptr<void> GradientAverager::State::own_buffer() {
   if (buffer_) return buffer_;
   const Communicator& communicator = ranks_.channel().communicator();
-  if (const auto& all = communicator.buffers(); !all.empty() && all[communicator.local_rank()]->allocate()) {
+  if (const auto& all = communicator.buffers();
+      !all.empty() && all[communicator.local_rank()]->allocate()) {
     const std::shared_ptr<SharedSegment>& own = all[communicator.local_rank()];
     return buffer_ = {own, own->bytes().data()};
   }

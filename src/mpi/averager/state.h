@@ -41,7 +41,9 @@ class GradientAverager::State {
  private:
   /// Returns the layout once the ranks have compared their arguments.
   const Layout& meet();
-  const std::vector<std::uint32_t>& nodes() const { return ranks_.channel().communicator().nodes(); }
+  const std::vector<std::uint32_t>& nodes() const {
+    return ranks_.channel().communicator().nodes();
+  }
   void start_thread();
   void make_step(std::optional<std::uint64_t> samples);
   void run_to_end();

@@ -94,7 +94,8 @@ Step::Status Step::advance() noexcept {
   waits_for_gradients_ = false;
   if (is_over()) return Status::done;
   if (ranks_->channel().poll()) return Status::moved;
-  return waits_for_gradients_ && !has_ended() ? Status::waits_for_gradients : Status::waits_for_peers;
+  return waits_for_gradients_ && !has_ended() ? Status::waits_for_gradients
+                                              : Status::waits_for_peers;
 }
 
 // --- the transaction ---------------------------------------------------------------------------
@@ -107,8 +108,9 @@ CodingChoice* Step::inspect() {
 
 Transaction::Proposal Step::propose() {
   const LossyBucket* const lossy = reducer_->any_lossy_bucket();
-  const auto [method, decisions] =
-      lossy != nullptr ? LossyCall::hash(*lossy, {}) : std::pair<std::uint64_t, std::optional<std::uint64_t>>();
+  const auto [method, decisions] = lossy != nullptr
+                                       ? LossyCall::hash(*lossy, {})
+                                       : std::pair<std::uint64_t, std::optional<std::uint64_t>>();
   counters().algorithm = reducer_->algorithm(context().link);
   const std::array<std::uint64_t, 3> facts{method, plan_.samples ? 1U : 0U,
                                            static_cast<std::uint64_t>(counters().algorithm)};
@@ -141,7 +143,8 @@ bool Step::is_leader() const {
 bool Step::may_start(std::size_t bucket) const {
   if (!context().is_confirmed && (counts_samples_ || started_ > 0)) return false;
   if (finished_ == started_) return true;
-  return !plan_.is_serial && (copied_bytes_ < kMostCopiedBytes || reducer_->copied_bytes(bucket) == 0);
+  return !plan_.is_serial &&
+         (copied_bytes_ < kMostCopiedBytes || reducer_->copied_bytes(bucket) == 0);
 }
 
 bool Step::supply() {
@@ -150,8 +153,8 @@ bool Step::supply() {
   const bool is_ready = started_ < plan_.order.size() && missing_[plan_.order[started_]] == 0;
   const bool has_pass_ended = has_pass_ended_;
   lock.unlock();
-  waits_for_gradients_ = !is_ready && !has_pass_ended && finished_ == started_ &&
-                         (is_opened() || !counts_samples_);
+  waits_for_gradients_ =
+      !is_ready && !has_pass_ended && finished_ == started_ && (is_opened() || !counts_samples_);
   try {
     if (failure) throw Error(*failure);
     if (has_pass_ended && !has_checks_ && (context().is_confirmed || ranks_->rank() == 0)) {
@@ -188,7 +191,8 @@ void Step::finish(std::size_t id) {
 void Step::conclude(std::span<std::uint64_t> words) {
   const std::optional<std::string> difference = replicas_->unpack(checks_);
   if (difference && !ranks_->has_joined()) throw Error(ErrorKind::transport, *difference);
-  if (LossyMeans* const lossy = reducer_->lossy()) words[0] = std::uint64_t{lossy->findings()} << 1U;
+  if (LossyMeans* const lossy = reducer_->lossy())
+    words[0] = std::uint64_t{lossy->findings()} << 1U;
   for (std::size_t p = 0; p < is_used_here_.size(); ++p)
     words[1 + p / 64] |= std::uint64_t{is_used_here_[p]} << (p % 64);
   if (plan_.may_reorder && is_leader()) std::ranges::copy(completed_, &words[order_word()]);

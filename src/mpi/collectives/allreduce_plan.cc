@@ -127,8 +127,9 @@ std::unique_ptr<Collective> AllreducePlan::coded(Context& context, Buffers buffe
                                                  CompressOptions compress) {
   // If there are fewer pieces than threads, the codec shares each piece among the remaining ones.
   const std::size_t count = buffers.out.size() / element_size(rule_.dtype);
-  const auto pieces = static_cast<int>(std::clamp<std::size_t>(
-      (count + piece_elements_ - 1) / piece_elements_, 1, static_cast<std::size_t>(compress.threads)));
+  const auto pieces =
+      static_cast<int>(std::clamp<std::size_t>((count + piece_elements_ - 1) / piece_elements_, 1,
+                                               static_cast<std::size_t>(compress.threads)));
   compress.threads /= pieces;
   if (compress.threads != bucket_options_.threads || compress.coder != bucket_options_.coder)
     bucket_.reset();
@@ -154,7 +155,8 @@ std::unique_ptr<Collective> AllreducePlan::coded(Context& context, Buffers buffe
                       parties, options);
     }
     buffers.copy();
-    const bool gathers = route_ == Route::gather_merge || (route_ == Route::automatic && parties == 2);
+    const bool gathers =
+        route_ == Route::gather_merge || (route_ == Route::automatic && parties == 2);
     made.push_back(gathers ? bucket_->gather_merge(buffers.out, step)
                            : bucket_->two_shot(buffers.out, step));
     if (is_by_node_) made.push_back(exchange::among_nodes(*made.front(), topology, rank));

@@ -23,7 +23,8 @@ class AllreducePlan {
   /// Tells whether each node adds its ranks in shared memory, after which the owners of the sums
   /// exchange them with their counterparts.
   static bool is_by_node(const Communicator& communicator, SumOrder order) {
-    return !communicator.topology().is_flat() && order == SumOrder::node && communicator.shares_memory();
+    return !communicator.topology().is_flat() && order == SumOrder::node &&
+           communicator.shares_memory();
   }
 
   std::size_t bytes() const noexcept { return rule_.bucket_elements * element_size(rule_.dtype); }

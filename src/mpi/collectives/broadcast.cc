@@ -47,7 +47,8 @@ void Broadcast::forward(const Segment& piece, unsigned root) {
   const unsigned first = ((context_->communicator->rank() + world - root) % world * fan_out_) + 1;
   for (unsigned child = first; child < std::min(first + fan_out_, world); ++child) {
     context_->streams.send_whole(
-        Tag::broadcast, {.peer = (child + root) % world, .bytes = piece.bytes, .owner = piece.owner});
+        Tag::broadcast,
+        {.peer = (child + root) % world, .bytes = piece.bytes, .owner = piece.owner});
   }
 }
 

@@ -19,6 +19,9 @@ constexpr std::uint64_t kLeastCodedBytes = 2048;
 constexpr std::size_t kSampleBlockBytes = std::size_t{32} << 10U;
 constexpr std::size_t kMostSampleBlocks = 16;
 constexpr std::uint64_t kCallsPerSample = 64;
+/// MPI's time for a byte of a coded message, over the coder's. It fits the links on which coding
+/// stops paying in `bench.mpi.means`, over TCP.
+constexpr double kTransportOverCoder = 5;
 
 /// Returns how many cores code for a node's link at the same time.
 double coding_cores(const Communicator& communicator, int threads) {
@@ -40,6 +43,7 @@ bool CodingChoice::codes(const Link& link, std::uint64_t bytes) const {
       .link_s = link.byte_s,
       .coding_s = agreed_.byte_s,
       .size_fraction = agreed_.size_fraction,
+      .transport_s = kTransportOverCoder * agreed_.byte_s,
       // A step has a closing vote in any case.
       .delay_s = competes_ ? 0 : link.trip_s / static_cast<double>(bytes),
       .competes = competes_,
@@ -54,7 +58,8 @@ void CodingChoice::sample(const Communicator& communicator, DType dtype, ByteSpa
                           int threads) {
   const std::size_t size = std::min(values.size(), kSampleBlockBytes);
   if (size == 0) return;
-  const std::size_t blocks = std::clamp<std::size_t>(values.size() / size / 16, 1, kMostSampleBlocks);
+  const std::size_t blocks =
+      std::clamp<std::size_t>(values.size() / size / 16, 1, kMostSampleBlocks);
   const std::uint64_t count = size / element_size(dtype);
   const exchange::Piece piece{.parts = {{.n = count, .shape = {count}}}, .elements = count};
   exchange::PieceCoder coder(dtype, {.compress = {.level = 0}});

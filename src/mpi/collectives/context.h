@@ -56,6 +56,8 @@ struct Context {
   exchange::BufferPool scratch{std::size_t{96} << 20U};
   std::uint64_t failures = 0;
   Link link;
+  /// The caller polls without pause. Otherwise the link must have work until its next poll.
+  bool is_awaited = false;
 
   // These describe the running transaction.
   std::uint32_t number = 0;  ///< So many have come before it.

@@ -5,16 +5,30 @@
 namespace gradwire::mpi {
 namespace {
 
-/// A rank sends this far ahead of what it has added, which must cover the link's latency.
-constexpr std::size_t kDirectWindowBytes = std::size_t{32} << 20U;
-/// Receives are posted for fewer bytes, so that they stay in the cache.
-constexpr std::size_t kDirectScratchBytes = std::size_t{2} << 20U;
-/// Up to this size, two parties save a trip by both adding everything.
-constexpr std::size_t kMostGatheredBytes = std::size_t{512} << 10U;
+constexpr std::size_t kRoundFragments = 4;
+constexpr std::size_t kLargestWindow = std::size_t{32} << 20U;
+/// Receives are posted for at most so many bytes.
+constexpr std::size_t kLargestScratch = std::size_t{4} << 20U;
 constexpr std::size_t kDirectAlignment = 64;
 
 constexpr std::size_t parts_of(std::size_t whole, std::size_t part) {
   return (whole + part - 1) / part;
+}
+
+/// Returns how far a rank sends ahead of what it has added. That must cover the link's latency, but
+/// more would push the sockets' buffers out of the cache.
+std::size_t window_of(const Link& link) {
+  if (link.byte_s == 0) return kLargestWindow;
+  return static_cast<std::size_t>(std::clamp(
+      8 * link.trip_s / link.byte_s, 2.0 * kRoundFragments * kFragmentBytes, 1.0 * kLargestWindow));
+}
+
+/// Two parties save a trip if both add everything, which takes the time of adding a further half.
+bool is_better_gathered(const Link& link, std::size_t bytes) {
+  constexpr double kAddingByteS = 4e-11;
+  constexpr double kLeastTripS = 1e-5;
+  return link.byte_s == 0 ||
+         kAddingByteS * static_cast<double>(bytes) < std::max(link.trip_s, kLeastTripS);
 }
 
 }  // namespace
@@ -30,16 +44,17 @@ DirectAllreduce::DirectAllreduce(Context& context, int tags, const Addition& add
       buffers_(buffers),
       gathers_(route == Route::gather_merge ||
                (route == Route::automatic && parties_.size() == 2 &&
-                buffers.in.size() <= kMostGatheredBytes)),
+                is_better_gathered(context.link, buffers.in.size()))),
       terms_(parties_.size()) {
   const std::size_t bytes = buffers.in.size();
   const std::size_t peers = std::max<std::size_t>(parties_.size() - 1, 1);
   if (bytes == 0) return;
   share_bytes_ =
       gathers_ ? bytes : parts_of(bytes, parties_.size() * kDirectAlignment) * kDirectAlignment;
-  piece_bytes_ = std::min(share_bytes_, parts_of(4, peers) * kFragmentBytes);
+  piece_bytes_ = std::min(share_bytes_, parts_of(kRoundFragments, peers) * kFragmentBytes);
   rounds_ = parts_of(share_bytes_, piece_bytes_);
-  depth_ = std::min(rounds_, std::max<std::size_t>(kDirectScratchBytes / (peers * piece_bytes_), 2));
+  const std::size_t scratch_bytes = std::min(window_of(context.link), kLargestScratch);
+  depth_ = std::min(rounds_, std::max<std::size_t>(scratch_bytes / (peers * piece_bytes_), 2));
   scratch_ = context.scratch.take(depth_ * peers * piece_bytes_);
 }
 
@@ -111,7 +126,8 @@ bool DirectAllreduce::progress() {
     moved = true;
   }
   const std::size_t ahead = sends_.size() * piece_bytes_ * (parties_.size() - 1);
-  if (added_ + sends_.size() < rounds_ && ahead < kDirectWindowBytes) {
+  const std::size_t window = context_->is_awaited ? window_of(context_->link) : kLargestWindow;
+  if (added_ + sends_.size() < rounds_ && (ahead < window || sends_.size() < 2)) {
     send_terms();
     moved = true;
   }

@@ -27,7 +27,8 @@ class Exchanges {
   /// those that finish to `stats`.
   bool progress(ExchangeStats& stats);
   void reset() noexcept;
-  /// Call it before any exchange. No rank then forwards messages for others, which gossip's ranks could not.
+  /// Call it before any exchange. No rank then forwards messages for others, which gossip's ranks
+  /// could not.
   void forbid_forwarding() noexcept { forwards_ = false; }
 
  private:

@@ -41,7 +41,8 @@ std::unique_ptr<Collective> start_lossy(Context& context, LossyBucket& bucket,
   const Addition addition{.rule = {.dtype = NodeStages::dtype_of(bucket), .mean = false}};
   const auto coders = std::make_shared<Ownership>(communicator.node().size());
   for (const exchange::BucketMember& member : NodeStages::members_of(bucket))
-    coders->give(member.lane, member.part.first * addition.width(), member.part.n * addition.width());
+    coders->give(member.lane, member.part.first * addition.width(),
+                 member.part.n * addition.width());
   const auto half = [&](SharedSum::Halves halves) {
     return std::make_unique<SharedSum>(context, addition, *coders, Buffers::in_place(data), halves);
   };

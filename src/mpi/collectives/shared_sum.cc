@@ -121,7 +121,8 @@ bool SharedSum::work_in_place() {
       outputs_[rank] = shared_[(own_ + rank) % ranks_] + offset;
     }
     if (halves_ != Halves::results) {
-      addition_(offset, terms_, bytes, std::span(outputs_).first(halves_ == Halves::sums ? 1 : ranks_));
+      addition_(offset, terms_, bytes,
+                std::span(outputs_).first(halves_ == Halves::sums ? 1 : ranks_));
       return;
     }
     for (std::uint8_t* const output : std::span(outputs_).subspan(1))

@@ -44,8 +44,9 @@ AllreduceCall::AllreduceCall(const Arguments& arguments, const Options& options,
   } else {
     type_error_.emplace(
         ErrorKind::invalid_argument,
-        formatted("datatype: {} given; use MPI_FLOAT, MPI_DOUBLE, or a gradwire::DType for bf16 and f16",
-                  name_of(std::get<MPI_Datatype>(arguments.datatype))));
+        formatted(
+            "datatype: {} given; use MPI_FLOAT, MPI_DOUBLE, or a gradwire::DType for bf16 and f16",
+            name_of(std::get<MPI_Datatype>(arguments.datatype))));
   }
 }
 
@@ -66,9 +67,11 @@ void AllreduceCall::check_arguments() const {
   }
   exchange::check_settings(dtype_, 0, 1,
                            {.compress = compress_, .piece_elements = options_->piece_elements});
-  if (count > std::int64_t{1} << 56U) fail(kInvalid, "count: {} given, at most 2^56 allowed", count);
+  if (count > std::int64_t{1} << 56U)
+    fail(kInvalid, "count: {} given, at most 2^56 allowed", count);
   if (options_->tensors.empty()) return;
-  if (const auto total = exchange::count_elements(options_->tensors); std::cmp_not_equal(total, count))
+  if (const auto total = exchange::count_elements(options_->tensors);
+      std::cmp_not_equal(total, count))
     fail(kInvalid, "tensors: {} elements in total, count is {}", total, count);
 }
 
@@ -76,11 +79,11 @@ std::uint64_t AllreduceCall::signature() const {
   const auto numbers = [](auto... values) {
     return std::array{static_cast<std::uint64_t>(values)...};
   };
-  return hash64(bytes_of(numbers(
-      hash64(bytes_of(name_)), arguments_.count, dtype_, options_->mean, options_->order,
-      options_->route, options_->piece_elements, options_->split_elements,
-      hash_of_shapes(options_->tensors), coding_, int{compress_.level}, compress_.coder,
-      compress_.tables, compress_.zeros, compress_.pairs, compress_.checksum)));
+  return hash64(bytes_of(numbers(hash64(bytes_of(name_)), arguments_.count, dtype_, options_->mean,
+                                 options_->order, options_->route, options_->piece_elements,
+                                 options_->split_elements, hash_of_shapes(options_->tensors),
+                                 coding_, int{compress_.level}, compress_.coder, compress_.tables,
+                                 compress_.zeros, compress_.pairs, compress_.checksum)));
 }
 
 std::string AllreduceCall::describe() const {
@@ -129,7 +132,8 @@ CodingChoice* AllreduceCall::inspect() {
   const Communicator& communicator = *context().communicator;
   communicator.nodes();
   const std::size_t bytes = static_cast<std::size_t>(arguments_.count) * element_size(dtype_);
-  const void* const in = arguments_.sendbuf == MPI_IN_PLACE ? arguments_.recvbuf : arguments_.sendbuf;
+  const void* const in =
+      arguments_.sendbuf == MPI_IN_PLACE ? arguments_.recvbuf : arguments_.sendbuf;
   buffers_ = {
       .in = {static_cast<const std::uint8_t*>(in), bytes},
       .out = {static_cast<std::uint8_t*>(arguments_.recvbuf), bytes},
@@ -144,7 +148,8 @@ CodingChoice* AllreduceCall::inspect() {
 Transaction::Proposal AllreduceCall::propose() {
   const Communicator& communicator = *context().communicator;
   const std::size_t bytes = buffers_.in.size();
-  codes_ = coding_ == Coding::always || (plan_ != nullptr && plan_->choice.codes(context().link, bytes));
+  codes_ =
+      coding_ == Coding::always || (plan_ != nullptr && plan_->choice.codes(context().link, bytes));
   const bool is_half_mean = dtype_ == DType::f16 && options_->mean;
   // The ranks must have decided alike, or they would wait for each other in vain.
   Proposal proposal{.signature = signature_ + (codes_ ? 1 : 0)};
@@ -179,7 +184,8 @@ bool AllreduceCall::supply() {
                                         *std::exchange(terms_, std::nullopt)));
   }
   if (small_ || plan_ == nullptr) return true;
-  for (; started_runs_ < plan_->runs.size() && running_bytes_ < kMostRunningBytes; ++started_runs_) {
+  for (; started_runs_ < plan_->runs.size() && running_bytes_ < kMostRunningBytes;
+       ++started_runs_) {
     AllreducePlan& next = plan_->runs[started_runs_];
     run(next.start(context(), buffers_.part(started_bytes_, next.bytes()),
                    codes_ ? std::optional(compress_) : std::nullopt),

@@ -61,6 +61,7 @@ void Channel::wait_until(const Condition& is_met) {
     const auto turn = take_turn();
     const std::scoped_lock lock(mutex_);
     user_ = std::this_thread::get_id();
+    if (state_) state_->context.is_awaited = true;
     return advance();
   };
   Clock::time_point idle_since;
@@ -229,6 +230,7 @@ bool Channel::step() {
   const Task::Progress progress = task.progress(*state_);
   if (progress != Task::Progress::over) return progress == Task::Progress::some;
   queue_.erase(queue_.begin());
+  state_->context.is_awaited = false;
   if (task.error_) task.forget();
   // Whoever advances a channel also holds it.
   if (&task == farewell_.get()) channels().remove(this, /*keeps=*/task.error_.has_value());

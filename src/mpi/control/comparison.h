@@ -11,8 +11,8 @@ namespace gradwire::mpi {
 
 class Comparison : public Transaction {
  public:
-  /// `get_settings` runs at once. What it throws, all ranks throw. With `choice`, which must outlive
-  /// it, the ranks also measure the link and take each other's samples.
+  /// `get_settings` runs at once. What it throws, all ranks throw. With `choice`, which must
+  /// outlive it, the ranks also measure the link and take each other's samples.
   Comparison(std::string_view name, const std::function<std::string()>& get_settings,
              CodingChoice* choice = nullptr)
       : name_(name), choice_(choice) {

@@ -66,7 +66,8 @@ bool FailureReport::listen_to(unsigned peer) {
   bool moved = false;
   for (; !posted_[peer]; moved = true) {
     const auto begun = texts_.find(peer);
-    const std::optional<Arrived> arrived = begun != texts_.end() ? begun->second : streams.look(peer);
+    const std::optional<Arrived> arrived =
+        begun != texts_.end() ? begun->second : streams.look(peer);
     if (!arrived) break;
     if (arrived->tag == Tag::data || arrived->tag == Tag::broadcast) {
       if (!streams.discard(*arrived)) break;

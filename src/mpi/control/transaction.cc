@@ -88,15 +88,17 @@ bool Transaction::open(ChannelState& state) {
   state.opening = load<Ballot>(bytes_of(ballots.result()).data());
   state.attendance.slots.assign(ballots.slots().begin(), ballots.slots().end());
   if (state.opening.leaver != 0 && state.opening.stays != 0) {
-    throw Broken(formatted("rank {} has finished without making this call, but all ranks must make it",
-                           state.opening.leaver - 1));
+    throw Broken(
+        formatted("rank {} has finished without making this call, but all ranks must make it",
+                  state.opening.leaver - 1));
   }
   context().link = state.opening.link;
   // The leader sends its briefing even after a failure, because those ranks listen to nothing else.
   const bool leads = slot_ && state.attendance.leader() == context().communicator->rank();
   for (unsigned peer = 0; leads && peer < state.attendance.slots.size(); ++peer) {
     if (state.attendance.slots[peer] == Attendance::kWaits)
-      context().streams.send_whole(Tag::briefing, {.peer = peer, .bytes = *briefing_, .owner = briefing_});
+      context().streams.send_whole(Tag::briefing,
+                                   {.peer = peer, .bytes = *briefing_, .owner = briefing_});
   }
   take_opening();
   return true;
@@ -244,7 +246,8 @@ Task::Progress Transaction::progress(ChannelState& state) {
   if (phase_ == Phase::closed && ending_ && !calls_roll_ &&
       (report_ ? report_->is_complete() : context().streams.is_quiet()))
     return settle();
-  if (!moved && !report_ && ++idle_rounds_ % kRoundsPerLook == 0 && FailureReport::is_due(context()))
+  if (!moved && !report_ && ++idle_rounds_ % kRoundsPerLook == 0 &&
+      FailureReport::is_due(context()))
     report();
   return moved ? Progress::some : Progress::none;
 }

@@ -24,7 +24,7 @@ class Transaction : public Task {
  protected:
   /// What the ranks compare, and what else a call puts into the opening vote.
   struct Proposal {
-    std::optional<std::uint64_t> signature;  ///< Without one, it agrees to any call.
+    std::optional<std::uint64_t> signature;       ///< Without one, it agrees to any call.
     std::optional<std::uint64_t> decisions = {};  // NOLINT(*-redundant-member-init)
     /// It is at least 1 if a collective or `supply` can throw. Bit 0 of the first word is taken.
     std::size_t closing_words = 0;
@@ -56,8 +56,8 @@ class Transaction : public Task {
   /// Ends this rank's part with an error that takes precedence over any difference of the calls.
   void refuse(const Error& error);
 
-  /// These hold from `inspect` on. The state's `opening`, `attendance` and `closing` have the votes'
-  /// results until the channel's next task begins.
+  /// These hold from `inspect` on. The state's `opening`, `attendance` and `closing` have the
+  /// votes' results until the channel's next task begins.
   ChannelState& state() const noexcept { return *state_; }
   Context& context() const noexcept { return state_->context; }
   bool is_opened() const noexcept { return phase_ > Phase::opening; }

@@ -94,8 +94,9 @@ void Communicator::locate() {
   std::vector<NodeIdentity> identities;
   for (const Introduction& peer : ranks_) {
     if (peer.protocol != kProtocol) {
-      throw Broken(formatted("rank {} runs another release of gradwire, with protocol {} instead of {}",
-                             identities.size(), peer.protocol, kProtocol));
+      throw Broken(
+          formatted("rank {} runs another release of gradwire, with protocol {} instead of {}",
+                    identities.size(), peer.protocol, kProtocol));
     }
     identities.push_back(peer.identity);
   }

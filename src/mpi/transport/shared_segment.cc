@@ -12,14 +12,20 @@
 namespace gradwire::mpi {
 namespace {
 
-std::string label_of(const SharedSegment::Address& address) { return formatted("gradwire-{:x}", address.token); }
+std::string label_of(const SharedSegment::Address& address) {
+  return formatted("gradwire-{:x}", address.token);
+}
 
-std::size_t length_of(const SharedSegment::Address& address) { return address.bytes + sizeof address.token; }
+std::size_t length_of(const SharedSegment::Address& address) {
+  return address.bytes + sizeof address.token;
+}
 
 /// It is empty if the file is not that segment.
-std::span<std::uint8_t> map_segment(const staging::OpenFile& file, const SharedSegment::Address& address) {
+std::span<std::uint8_t> map_segment(const staging::OpenFile& file,
+                                    const SharedSegment::Address& address) {
   std::uint64_t token = 0;
-  if (::pread(file.get(), &token, sizeof token, static_cast<off_t>(address.bytes)) != sizeof token ||
+  if (::pread(file.get(), &token, sizeof token, static_cast<off_t>(address.bytes)) !=
+          sizeof token ||
       token != address.token)
     return {};
   void* const data =
@@ -54,8 +60,9 @@ std::shared_ptr<SharedSegment> SharedSegment::open(const SharedSegment::Address&
   // Elsewhere these numbers may denote any file, such as a device, which must not be opened.
   const std::string path = formatted("/proc/{}/fd/{}", address.process, address.descriptor);
   std::error_code error;
-  if (!std::filesystem::read_symlink(path, error).string().starts_with("/memfd:" +
-                                                                       label_of(address)))
+  if (!std::filesystem::read_symlink(path, error)
+           .string()
+           .starts_with("/memfd:" + label_of(address)))
     return nullptr;
   // NOLINTNEXTLINE(*-vararg): this is the system's interface
   const staging::OpenFile file(::open(path.c_str(), O_RDWR | O_CLOEXEC));
