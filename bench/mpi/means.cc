@@ -101,7 +101,7 @@ Contender make_contender(const std::string& name, DType dtype, Buffer own) {
     const auto averager = std::make_shared<mpi::GradientAverager>(
         MPI_COMM_WORLD,
         std::vector<mpi::ParameterInfo>{{.name = "w", .shape = {count}, .dtype = dtype}});
-    made.data = averager->shared_buffer<std::uint8_t>();
+    made.data = {averager->shared_buffer<std::uint8_t>().data(), own.size()};
     made.average = [averager, data = made.data] {
       averager->average(data);
       return false;

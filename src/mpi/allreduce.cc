@@ -70,8 +70,8 @@ void Request::wait() {
 }
 
 const AllreduceStats& Request::stats() const noexcept {
-  static const NeverDestroyed<AllreduceStats> kNone;
-  if (!state_) return *kNone;
+  static const NeverDestroyed<AllreduceStats> none;
+  if (!state_) return *none;
   return state_->stats = state_->channel->stats_of(*state_->call);
 }
 

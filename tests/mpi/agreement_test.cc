@@ -50,7 +50,7 @@ TEST(Agreement, SendsNoTextAndLeavesNoMessageWhenCallsSucceed) {
 /// An all-reduce takes a trip for each level of a tree, and an all-gather connects all pairs.
 TEST(Agreement, VotesByAllReduceOnlyAmongMoreThanEightRanks) {
   const LabeledComm comm(std::to_string(world_rank()));
-  Problem(DType::f32, 10, {}, 91).expect_right(comm.get());
+  Problem(DType::f32, 10, mpi::Options(), 91).expect_right(comm.get());
   for (const int votes : {1, 2}) {  // Only a coded call can fail on the way.
     const int reductions = interposed().nonblocking_allreduces;
     const std::int64_t ballots = interposed().ballots;

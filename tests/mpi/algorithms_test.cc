@@ -45,13 +45,13 @@ std::vector<std::vector<unsigned>> layouts_of_nodes(std::mt19937& random) {
 
 /// Its values have NaNs, infinities and zeros of both signs.
 Problem draw_problem(std::mt19937& random, std::size_t number, const std::vector<unsigned>& nodes) {
+  constexpr std::array kOrders{SumOrder::node, SumOrder::node, SumOrder::rank, SumOrder::gloo};
   constexpr std::array<std::uint64_t, 4> kSizes{40, 5000, 20000, 70000};
   const std::uint64_t count = 1 + 2 * (random() % kSizes[number % 3 == 0 ? 0 : random() % 4]);
   std::mt19937_64 shapes(random());
   const mpi::Options options{
       .mean = random() % 3 != 0,
-      .order = std::array{SumOrder::node, SumOrder::node, SumOrder::rank,
-                          SumOrder::gloo}[number / 4 % 4],
+      .order = kOrders[number / 4 % 4],
       .route = static_cast<mpi::Route>(random() % 3),
       .tensors = draw_tensors(count, shapes),
   };
@@ -140,7 +140,7 @@ TEST(Algorithms, GiveALossyMethodTheSameSumsWithoutSharedMemory) {
 
 TEST(Algorithms, KeepLongAndConcurrentCallsApart) {
   const std::vector<std::vector<unsigned>> layouts = [] {
-    std::mt19937 random(1);
+    std::mt19937 random(world_size());
     return layouts_of_nodes(random);
   }();
   for (const std::vector<unsigned>& nodes : std::span(layouts).first(3)) {
@@ -296,7 +296,7 @@ TEST(FinishedRank, IsNoticedWithoutATimeout) {
 
 TEST(CFunction, SumsFloatsHandsOverTheRestAndCallsTheErrorHandler) {
   const LabeledComm comm("");
-  const Problem problem(DType::f32, 30001, {}, 98);
+  const Problem problem(DType::f32, 30001, mpi::Options(), 98);
   Bytes buffer = problem.input;
   EXPECT_EQ(
       gradwire_mpi_allreduce(MPI_IN_PLACE, buffer.data(), 30001, MPI_FLOAT, MPI_SUM, comm.get()),
@@ -311,8 +311,8 @@ TEST(CFunction, SumsFloatsHandsOverTheRestAndCallsTheErrorHandler) {
 
   static int handled = MPI_SUCCESS;
   MPI_Errhandler handler = MPI_ERRHANDLER_NULL;
-  // NOLINTNEXTLINE(*-non-const-parameter, *-variadic-*, *-dcl50-cpp): this is MPI's signature
   struct Handler {
+    // NOLINTNEXTLINE(*-non-const-parameter, *-variadic-*): this is MPI's signature
     static void note(MPI_Comm* /*comm*/, int* code, ...) { handled = *code; }
   };
   MPI_Comm_create_errhandler(Handler::note, &handler);

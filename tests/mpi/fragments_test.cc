@@ -93,8 +93,10 @@ TEST_F(Fragments, CarryLosslessCallsOnlyBetweenNodes) {
 
 TEST_F(Fragments, CarryUncodedCallsFromTheCallersBuffer) {
   const LabeledComm comm(std::to_string(world_rank()));
-  const mpi::Options options{.compress = {.coder = Coder::stored},
-                             .route = mpi::Route::gather_merge};
+  const mpi::Options options{
+      .compress = {.coder = Coder::stored},
+      .route = mpi::Route::gather_merge,
+  };
   const Problem problem(DType::f32, 3 * kFragment / 4 + 1, options, 72);
   Bytes result(problem.input.size());
   const std::int64_t before = interposed().uncoded_sends;

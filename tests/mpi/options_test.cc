@@ -31,8 +31,8 @@ std::uint64_t bytes_sent(Options options) {
   options.tensors = {{.shape = {kRows, kColumns}}};
   options.route = mpi::Route::gather_merge;  // The matrix stays whole for any number of ranks.
   std::vector<float> values = gradient();
-  const ExchangeStats stats = mpi::allreduce(MPI_IN_PLACE, values.data(), std::ssize(values),
-                                             MPI_FLOAT, MPI_SUM, comm.get(), options);
+  const mpi::AllreduceStats stats = mpi::allreduce(MPI_IN_PLACE, values.data(), std::ssize(values),
+                                                   MPI_FLOAT, MPI_SUM, comm.get(), options);
   return stats.to_owners.payload + stats.from_owners.payload;
 }
 
@@ -106,7 +106,7 @@ TEST_F(Level, IsTwoWhenOnlyAnOptionOfTheHigherLevelsIsAssigned) {
 }
 
 TEST_F(Level, MustBeSetOnAllRanksOrNone) {
-  Problem problem(DType::f32, 5000, {}, 80);
+  Problem problem(DType::f32, 5000, Options(), 80);
   if (world_rank() != 0) problem.options.compress.level = 0;
   EXPECT_THAT(common_error(ErrorKind::transport, [&] { problem.expect_right(); }),
               ::testing::HasSubstr("`level unset` on rank 0, `level 0` on rank 1"));

@@ -41,7 +41,7 @@ class Progress : public ::testing::Test {
   std::chrono::duration<double> timeout_ = mpi::timeout();
   std::array<MPI_Comm, 2> comms_{};
   std::array<Bytes, 2> buffers_;
-  Problem problem_{DType::f32, 200000, {}, 60};
+  Problem problem_{DType::f32, 200000, mpi::Options(), 60};
 };
 
 void poll_until_done(mpi::Request& request) {

@@ -16,10 +16,9 @@ void Reducer::connect(const Communicator& communicator) {
   }
   if (!spec_->is_auto() || !CodingChoice::is_open(communicator, layout_->bytes())) return;
   std::vector<float> values(8192);
-  std::ranges::generate(
-      values, [random = std::minstd_rand(), normal = std::normal_distribution<float>()]() mutable {
-        return normal(random);
-      });
+  std::minstd_rand random;  // NOLINT(*-random-generator-seed): any values will do
+  std::normal_distribution<float> normal;
+  for (float& value : values) value = normal(random);
   const DType dtype = sent_dtype(std::ranges::max(layout_->buckets(), {}, &Bucket::bytes));
   Bytes made_up(values.size() * element_size(dtype));
   convert_elements(bytes_of(values), DType::f32, made_up, dtype);

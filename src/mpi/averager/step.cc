@@ -112,8 +112,11 @@ Transaction::Proposal Step::propose() {
                                        ? LossyCall::hash(*lossy, {})
                                        : std::pair<std::uint64_t, std::optional<std::uint64_t>>();
   counters().algorithm = reducer_->algorithm(context().link);
-  const std::array<std::uint64_t, 3> facts{method, plan_.samples ? 1U : 0U,
-                                           static_cast<std::uint64_t>(counters().algorithm)};
+  const std::array<std::uint64_t, 3> facts{
+      method,
+      plan_.samples ? 1U : 0U,
+      static_cast<std::uint64_t>(counters().algorithm),
+  };
   return {
       .signature = hash64(bytes_of(facts), hash64(bytes_of(name()))),
       .decisions = decisions,

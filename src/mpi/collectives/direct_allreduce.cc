@@ -19,8 +19,10 @@ constexpr std::size_t parts_of(std::size_t whole, std::size_t part) {
 /// more would push the sockets' buffers out of the cache.
 std::size_t window_of(const Link& link) {
   if (link.byte_s == 0) return kLargestWindow;
-  return static_cast<std::size_t>(std::clamp(
-      8 * link.trip_s / link.byte_s, 2.0 * kRoundFragments * kFragmentBytes, 1.0 * kLargestWindow));
+  // The probe ends too early to learn the rate of a long link, so it counts as 25 Gbit/s or more.
+  const double bytes = 8 * link.trip_s / std::min(link.byte_s, 3.2e-10);
+  return static_cast<std::size_t>(
+      std::clamp(bytes, 2.0 * kRoundFragments * kFragmentBytes, 1.0 * kLargestWindow));
 }
 
 /// Two parties save a trip if both add everything, which takes the time of adding a further half.

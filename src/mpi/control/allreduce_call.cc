@@ -67,7 +67,7 @@ void AllreduceCall::check_arguments() const {
   }
   exchange::check_settings(dtype_, 0, 1,
                            {.compress = compress_, .piece_elements = options_->piece_elements});
-  if (count > std::int64_t{1} << 56U)
+  if (std::cmp_greater(count, std::uint64_t{1} << 56U))
     fail(kInvalid, "count: {} given, at most 2^56 allowed", count);
   if (options_->tensors.empty()) return;
   if (const auto total = exchange::count_elements(options_->tensors);
@@ -180,8 +180,8 @@ Transaction::Proposal AllreduceCall::propose() {
 bool AllreduceCall::supply() {
   if (small_ && terms_) {
     if (!small_->is_done()) return false;
-    run(std::make_unique<HalfOverflows>(context(), options_->order, buffers_.out,
-                                        *std::exchange(terms_, std::nullopt)));
+    run(std::make_unique<HalfOverflows>(context(), options_->order, buffers_.out, *terms_));
+    terms_.reset();
   }
   if (small_ || plan_ == nullptr) return true;
   for (; started_runs_ < plan_->runs.size() && running_bytes_ < kMostRunningBytes;

@@ -67,8 +67,8 @@ void Channel::wait_until(const Condition& is_met) {
   Clock::time_point idle_since;
   for (std::uint64_t idle_rounds = 0; !is_met();) {
     const bool yields = communicator_.is_oversubscribed();
-    const bool is_quick = idle_rounds < kQuickRounds;
-    idle_rounds = (is_quick ? poll_quickly() : poll()) ? 0 : idle_rounds + 1;
+    const bool has_moved = idle_rounds < kQuickRounds ? poll_quickly() : poll();
+    idle_rounds = has_moved ? 0 : idle_rounds + 1;
     if (idle_rounds == kQuickRounds) idle_since = Clock::now();
     if (idle_rounds > kQuickRounds && Clock::now() - idle_since > kBusyTime) {
       std::this_thread::sleep_for(std::chrono::microseconds(20));

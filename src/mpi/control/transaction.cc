@@ -190,7 +190,7 @@ void Transaction::report() {
     report_.emplace(context(), formatted("{}\n{}", name(), describe()));
   }
   end({.cause = Ending::Cause::peer});
-  if (!calls_roll_) report_->end(ending_.value_or(Ending()));
+  if (report_ && !calls_roll_) report_->end(ending_.value_or(Ending()));
 }
 
 void Transaction::call_roll() {

@@ -17,7 +17,7 @@ int make_key(MPI_Comm_delete_attr_function* on_delete) {
 int attachment_key() {
   static const int key = make_key([](MPI_Comm /*comm*/, int /*key*/, void* value, void* /*extra*/) {
     delete static_cast<Attachment*>(value);
-    return int{MPI_SUCCESS};
+    return MPI_SUCCESS;
   });
   return key;
 }
@@ -46,7 +46,7 @@ void at_finalize(void (*function)() noexcept) {
   std::call_once(once, [] {
     const int key = make_key([](MPI_Comm /*comm*/, int /*key*/, void* /*value*/, void* /*extra*/) {
       first();
-      return int{MPI_SUCCESS};
+      return MPI_SUCCESS;
     });
     check(MPI_Comm_set_attr(MPI_COMM_SELF, key, nullptr), "MPI_Comm_set_attr");
   });
