@@ -1,5 +1,6 @@
 // The text of a spec with rules. Its first line is the model's spec. Each further line is a rule: a
-// spec and the names or patterns of its tensors, separated by tabs.
+// spec and the names or patterns of its tensors, separated by tabs, or in a line without tabs by
+// spaces. A '#' begins a comment, except after a rule's first tab.
 #pragma once
 
 #include <span>

@@ -64,6 +64,36 @@ void read_exact(TrainingSpec& spec, const SpecInfo& info) {
     spec.threads = spec.compress.threads = std::stoi(*threads);
 }
 
+/// Ends the error about a field of a rule that matches no tensor.
+std::string advice_on(const std::string& field, std::span<const std::string> tensors) {
+  if (field.starts_with('#') || field.find(" #") != std::string::npos)
+    return "; in a rule with tabs, a comment needs a line of its own";
+  if (field.find(' ') != std::string::npos && field.find_first_of(",|") == std::string::npos)
+    return "; in a rule with tabs, spaces do not separate names";
+  return nearest_tensor(field, tensors);
+}
+
+/// Throws if earlier rules take all tensors of a rule. Among lossless rules that changes no result.
+void check_none_hidden(std::span<const lossy::RuleLine> lines,
+                       std::span<const std::string> tensors) {
+  std::vector<std::size_t> rules(tensors.size());
+  for (std::size_t k = 1; k < lines.size(); ++k) {
+    std::optional<std::size_t> changed;
+    for (std::size_t t = 0; t < tensors.size(); ++t) {
+      const auto matches = [&](const auto& field) { return matches_pattern(field, tensors[t]); };
+      if (std::ranges::none_of(lines[k].names, matches)) continue;
+      if (rules[t] == 0) rules[t] = k;
+      if (lossy::is_registered(lines[k].spec) || lossy::is_registered(lines[rules[t]].spec))
+        changed = t;
+    }
+    if (!changed || std::ranges::find(rules, k) != rules.end()) continue;
+    fail(ErrorKind::invalid_argument,
+         "rule {} ({}) never applies, because earlier rules take all its tensors, as rule {} takes "
+         "'{}'; the first rule that matches applies, so move it up or remove it",
+         k, lines[k].spec, rules[*changed], tensors[*changed]);
+  }
+}
+
 }  // namespace
 
 TrainingSpec TrainingSpec::parse(std::string_view text) {
@@ -100,10 +130,11 @@ void TrainingSpec::bind_rules(std::span<const std::string> tensors) {
         field = escape_pattern(field);
       } else if (std::ranges::none_of(tensors, matches)) {
         fail(ErrorKind::invalid_argument, "rule {} ({}): '{}' matches no tensor{}", k,
-             lines[k].spec, field, nearest_tensor(field, tensors));
+             lines[k].spec, field, advice_on(field, tensors));
       }
     }
   }
+  check_none_hidden(lines, tensors);
   method = text = canonical = lossy::join_rules(lines);
 }
 

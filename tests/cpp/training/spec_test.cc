@@ -87,6 +87,38 @@ TEST(TrainingSpec, RefusesARuleThatMatchesNothing) {
             "rule 2 (lossless): 'head' matches no tensor (did you mean 'head.weight'?)");
   EXPECT_THAT(error_of("topk\nlossless\thead.weight,body.weight"), HasSubstr("write 'a|b'"));
   EXPECT_THAT(error_of("topk\nlossless"), HasSubstr("names no tensor"));
+  EXPECT_THAT(error_of("topk\nlossless\thead.weight # exact"), HasSubstr("a line of its own"));
+  EXPECT_THAT(error_of("topk\nlossless\thead.* body.*"), HasSubstr("spaces do not separate"));
+}
+
+TEST(TrainingSpec, RefusesARuleThatEarlierOnesHide) {
+  const auto error_of = [](std::string_view text) {
+    return testing::refusal(ErrorKind::invalid_argument,
+                            [text] { plan_of_rules(text, {"a", "b"}); });
+  };
+  EXPECT_THAT(error_of("topk\nqsgd\t*\nlossless\tb"),
+              HasSubstr("rule 2 (lossless) never applies, because earlier rules take all its "
+                        "tensors, as rule 1 takes 'b'"));
+  EXPECT_THAT(error_of("topk\nqsgd\ta\ndgc\tb\nlossless\t?"), HasSubstr("rule 3 (lossless) never"));
+  EXPECT_THAT(error_of("topk\nlossless\t*\nqsgd\tb"), HasSubstr("rule 2 (qsgd) never"));
+  EXPECT_THAT(plan_of_rules("topk\nlossless\t*\nhhuff\ta", {"a"}),
+              ElementsAre(Pair("a", "lossless")));
+}
+
+TEST(TrainingSpec, TakesCommentsAndSpacesForTabs) {
+  const std::string clean =
+      TrainingSpec::parse("topk(keep=0.5)\nlossless\ta\tb\nqsgd(levels=3)\tc").text;
+  for (const char* const text : {
+           "topk(keep=0.5)\nlossless a  b\nqsgd (levels = 3)    c",
+           "# (\ntopk(keep=0.5) # all\n  # two\tnames\nlossless a b # "
+           "ok\nqsgd(levels=3)\tc\n#",
+           "topk(  # a half :)\n keep=0.5\n)\nlossless a\tb\r\nqsgd(levels=3) c",
+       }) {
+    EXPECT_EQ(TrainingSpec::parse(text).text, clean) << text;
+  }
+  EXPECT_EQ(TrainingSpec::parse("# exact\nhhuff  # fast\n").text, "hhuff");
+  EXPECT_THAT(plan_of_rules("topk\nqsgd\t#0\tlayer #1", {"#0", "layer", "layer #1"}),
+              ElementsAre(Pair("#0", "qsgd"), Pair("layer", "topk"), Pair("layer #1", "qsgd")));
 }
 
 }  // namespace

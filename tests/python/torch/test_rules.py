@@ -137,6 +137,12 @@ def test_the_first_rule_whose_conditions_are_all_met_holds() -> None:
         ([Rule("*.bais", spec="none")], "(did you mean 'out.bias'?)"),
         ([Rule(max_elements=5, spec="none")], "roles that it has: embedding, norm, bias, head"),
         ([Rule("*", spec="none")] * 2, "rule 2 ('*') has the conditions of rule 1"),
+        (
+            [Rule(min_elements=1, spec="topk"), Rule(role="embedding", spec="lossless")],
+            "rule 2 ('role=embedding') never applies, because earlier rules take all its "
+            "parameters, as rule 1 takes 'table.weight'",
+        ),
+        ([Rule("*", spec="none"), Rule("wide.*", spec="topk")], "rule 2 ('wide.*') never applies"),
     ],
 )
 def test_bad_rules_are_refused(rules: Any, words: str) -> None:

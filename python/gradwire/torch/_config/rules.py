@@ -71,17 +71,21 @@ class Rules:
     """
 
     def __init__(self, rules: Sequence[Rule] = (), parameters: Sequence[Described] = ()) -> None:
-        """Raises ArgumentError for a rule that none of the parameters meets."""
+        """Raises ArgumentError for a rule that meets no parameter, or that earlier ones hide."""
         self._rules = tuple(rules)
         self.parsed = [parse_spec(rule.spec) for rule in rules]  #: the specs of groups 1, 2, ...
         self._groups: Any = WeakTensorKeyDictionary()
         for k, rule in enumerate(self._rules, 1):
-            if not any(rule.matches(parameter) for parameter in parameters):
+            if not (met := list(filter(rule.matches, parameters))):
                 raise ArgumentError(f"{_name(k, rule)}: {_no_match(rule, parameters)}")
-        for parameter in parameters:
-            self._groups[parameter.tensor] = next(
-                (k for k, rule in enumerate(self._rules, 1) if rule.matches(parameter)), 0
-            )
+            groups = [self._groups.setdefault(parameter.tensor, k) for parameter in met]
+            # Among lossless rules, the order changes no result.
+            if k not in groups and any(self.parsed[g - 1].is_lossy for g in (k, *groups)):
+                raise ArgumentError(
+                    f"{_name(k, rule)} never applies, because earlier rules take all its "
+                    f"parameters, as rule {groups[0]} takes {met[0].names[0]!r}; the first rule "
+                    "that matches applies, so move it up or remove it"
+                )
 
     def __bool__(self) -> bool:
         return bool(self._rules)
