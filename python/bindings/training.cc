@@ -133,7 +133,7 @@ void bind_loop(nb::module_& module) {
       .def("note_sums", &note_sums)
       .def("note_applied", &Loop::note_applied)
       .def("discard", &Loop::discard, copies)
-      .def("settle", &Loop::settle, "maximum"_a.none(), "holds_shards"_a, "is_scaled"_a, copies)
+      .def("settle", &Loop::settle, "maximum"_a.none(), "views_differ"_a, "is_scaled"_a, copies)
       .def("begin_pass", &Loop::begin_pass)
       .def("begin_bucket", &Loop::begin_bucket, copies)
       .def("end_bucket",

@@ -326,11 +326,11 @@ bool Loop::includes_cleared(Inclusion inclusion) const {
   return inclusion != Inclusion::unknown ? inclusion == Inclusion::included : sums_elsewhere_;
 }
 
-Accumulating Loop::settle(const Maximum& maximum, bool holds_shards, bool is_scaled) {
+Accumulating Loop::settle(const Maximum& maximum, bool views_differ, bool is_scaled) {
   Lock lock(mutex_);
   const std::size_t count = records_.size();
   Uses uses(count);
-  bool is_open = holds_shards;
+  bool is_open = views_differ;
   for (std::size_t t = 0; t < count; ++t) {
     uses[t] = judged(t, records_[t].use, maximum != nullptr);
     is_open |= records_[t].is_cleared || (uses[t] != Use::unknown && uses[t] < Use::applied);

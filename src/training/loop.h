@@ -166,8 +166,9 @@ class Loop {
   // --- a backward pass --------------------------------------------------------------------------
 
   /// Acts on what the loop has done since the last pass. Without `maximum` the ranks cannot compare
-  /// notes, and all passes count. `holds_shards`: each rank has another part of the means.
-  Accumulating settle(const Maximum& maximum, bool holds_shards, bool is_scaled);
+  /// notes, and all passes count. `views_differ`: each rank has another part of the means, or some
+  /// have run out of data and see no loop. The ranks then compare notes in every pass.
+  Accumulating settle(const Maximum& maximum, bool views_differ, bool is_scaled);
   /// It follows `settle`, and is a collective after a spike. With `may_overflow`, a gradient that
   /// is not finite skips the step. `loss_scale` is 0 if the loop has announced none.
   void begin_pass(const Accumulating& accumulating, bool may_overflow, double loss_scale,

@@ -161,7 +161,7 @@ void Observer::begin_pass(std::optional<double> loss_scale) {
     loop_->end_step();
   }
   accumulating_ =
-      loop_->settle(without_communication(), /*holds_shards=*/false, loss_scale.has_value());
+      loop_->settle(without_communication(), /*views_differ=*/false, loss_scale.has_value());
   std::erase_if(carried_, [this](const auto& own) { return !accumulating_.contains(own.first); });
   loop_->begin_pass(accumulating_, loss_scale.has_value(), loss_scale.value_or(0),
                     without_communication());

@@ -315,6 +315,45 @@ def test_a_rank_that_has_joined_keeps_the_momentum_of_the_others():
     assert one == other
 
 
+def weights_that_skipped_batches_move(rank, spec, batches):
+    """Only the skipped batches have inputs in the first 16 columns. batches: of each rank."""
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(64, 64, bias=False))
+    weight = model.module.weight
+    start, optimizer = weight.detach().clone(), SGD(model.parameters(), 0.1)
+    state = attach(model, spec, optimizer=optimizer)
+    torch.manual_seed(1 + rank)
+
+    def train(steps):
+        for step in range(steps):
+            is_skipped = step in (1, 4, 6)
+            x = torch.randn(8, 64)
+            x[:, :16] *= 3 if is_skipped else 0
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            if not is_skipped:
+                optimizer.step()
+
+    with model.join():
+        train(batches[rank])
+    train(4)
+    state.close()
+    assert (weight != start).any()
+    return int((weight != start)[:, :16].sum()), bits(model)
+
+
+def check_skips_under_join(rank, world):
+    # A rank's data end with a skipped batch or an applied one, and so do the others'.
+    runs = itertools.product(["topk", "dgc", "powersgd"], [(7, 7), (2, 7), (7, 3), (0, 6)])
+    return [weights_that_skipped_batches_move(rank, *run) for run in runs]
+
+
+def test_a_skipped_batch_stays_out_of_the_weights_under_join_and_after_it():
+    one, other = successes(run_ranks(check_skips_under_join, 2))
+    assert [moved for moved, _ in one] == [0] * 12
+    assert one == other
+
+
 def check_unusual_gradients(rank, world):
     for module, x in [
         (torch.nn.Embedding(50, 40, sparse=True), torch.tensor([rank, 7])),

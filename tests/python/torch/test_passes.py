@@ -54,7 +54,7 @@ class Driver:
         """Begin a pass, which settles the one before it. Return the parameters that accumulate."""
         self.passes.look_before_pass(self.parameters)
         self.passes.begin_pass()
-        accumulating = self.core.settle(maximum, holds_shards=False, is_scaled=True)
+        accumulating = self.core.settle(maximum, views_differ=False, is_scaled=True)
         self.core.begin_pass(accumulating, overflows, 0, list)
         self.passes.log_warnings()
         return {NAMES[t]: has_overflowed for t, has_overflowed in accumulating.items()}
@@ -229,7 +229,7 @@ def test_a_sample_of_a_large_tensor_finds_a_sum_in_another_memory_format(weight)
     samples = GradientSamples(core, 1)
     for mean in means:
         samples.note_cleared(core.look([_core.Sight(0, None, False)]))
-        core.settle(list, holds_shards=False, is_scaled=False)
+        core.settle(list, views_differ=False, is_scaled=False)
         core.begin_bucket([0], [])
         core.end_pass(False, False, [], [], None, None)
         parameter.grad = mean.to(memory_format=torch.channels_last)
@@ -238,7 +238,7 @@ def test_a_sample_of_a_large_tensor_finds_a_sum_in_another_memory_format(weight)
     samples.note_step({0: parameter})
     samples.read_steps()
     core.note_applied([(0, 1.0)])
-    core.settle(list, holds_shards=False, is_scaled=False)
+    core.settle(list, views_differ=False, is_scaled=False)
     assert core.history().sums == bool(weight)
 
 

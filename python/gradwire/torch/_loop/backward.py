@@ -51,13 +51,14 @@ class BackwardPass:
             self._align_loaded_states()
         lossy.is_starting = False
         has_joined = _compat.may_have_joined_ranks(lossy.model and lossy.model())
-        maximum = self._maximum if self._loop.is_watched and not has_joined else None
+        maximum = self._maximum if self._loop.is_watched else None
         is_scaled = lossy.scale.divisor is not None
         self._passes.begin_pass()
-        numbered = self._loop.settle(maximum, lossy.holds_shards, is_scaled)
+        numbered = self._loop.settle(maximum, lossy.holds_shards or has_joined, is_scaled)
         accumulating = {self._passes.names[t]: overflowed for t, overflowed in numbered.items()}
         watch.carried = {n: c for n, c in watch.carried.items() if n in accumulating}
         self._may_overflow, self._accumulating = is_scaled, accumulating
+        self._passes.has_followed = has_joined and not watch.used
         if has_joined:
             self._follow_active_ranks()
         else:
