@@ -513,7 +513,10 @@ TEST(Replicas, StayEqualUnderAnOptimizerOfTheProgramsOwn) {
   torch::manual_seed(rank());
   const Perceptron net;
   SignDescent optimizer(net.weights());
+  std::optional<Warnings> warnings(std::in_place);
   DataParallel parallel({optimizer}, MPI_COMM_WORLD);
+  warnings->expect_only("is not copied to the other ranks, because saving it has failed: not impl");
+  warnings.reset();
   const Tensor first = flat(net.weights());
   parallel.backward(net.loss(share_of(whole_batch(0))));
   parallel.step();
@@ -765,6 +768,44 @@ TEST_F(Checkpoints, KeepBuffersAndNameAnotherModel) {
   DataParallel other({norm, adam}, MPI_COMM_WORLD);
   EXPECT_THAT(error_of([&] { other.load_checkpoint(folder()); }),
               HasSubstr("where this program has torch::optim::Adam"));
+}
+
+/// After uneven data and after loading, the optimizer must go on like that of the last rank.
+template <typename Optimizer>
+void expect_copied_whole(const std::filesystem::path& folder, bool is_tied, const auto& options) {
+  torch::manual_seed(0);
+  const Perceptron net;
+  Tensors weights = net.weights();
+  if (is_tied) weights.push_back(net.first);
+  Optimizer optimizer(weights, options);
+  DataParallel parallel({optimizer}, MPI_COMM_WORLD);
+  const auto train = [&](int steps) {
+    for (int step = 0; step < steps; ++step) {
+      parallel.step([&] {
+        optimizer.zero_grad();
+        Tensor loss = net.loss(share_of(whole_batch(step)));
+        parallel.backward(loss);
+        return loss;
+      });
+    }
+    return flat(net.weights());
+  };
+  train(is_last_rank() ? 2 : 1);
+  parallel.join();
+  parallel.save_checkpoint(folder);
+  const Tensor expected = train(2);
+  EXPECT_TRUE(is_same_on_all_ranks(expected));
+  parallel.load_checkpoint(folder);
+  EXPECT_TRUE(have_same_bits(train(2), expected));
+  EXPECT_EQ(optimizer.state().size(), (std::is_same_v<Optimizer, optim::LBFGS> ? 1 : 2));
+}
+
+TEST_F(Checkpoints, AndJoinCopyTiedWeightsAndAShortHistory) {
+  expect_copied_whole<optim::SGD>(folder(), /*is_tied=*/true, with_momentum(0.1));
+  expect_copied_whole<optim::Adam>(folder(), /*is_tied=*/true, optim::AdamOptions());
+  if (!device().is_cpu()) return;  // The stand-in is slow.
+  expect_copied_whole<optim::Adagrad>(folder(), /*is_tied=*/true, optim::AdagradOptions());
+  expect_copied_whole<optim::LBFGS>(folder(), /*is_tied=*/false, optim::LBFGSOptions().max_iter(3));
 }
 
 /// tests/python/test_libtorch.py runs this on changing numbers of ranks. With TEST_FILE_LIMIT, a

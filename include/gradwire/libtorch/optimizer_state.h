@@ -1,9 +1,11 @@
 // An optimizer's state and options as bytes, and back.
 #pragma once
 
+#include <set>
 #include <span>
 #include <typeinfo>
 
+#include <c10/util/ScopeExit.h>
 #include <torch/optim.h>
 #include <torch/serialize/archive.h>
 
@@ -28,6 +30,13 @@ inline std::vector<torch::Tensor*> tensors_of(torch::optim::OptimizerParamState&
 }
 
 inline std::vector<std::uint8_t> save_optimizer(const torch::optim::Optimizer& optimizer) {
+  for (const auto& [weight, state] : optimizer.state()) {
+    TORCH_CHECK(state != nullptr, type_of(optimizer),
+                " has lost a state, as torch::load does for a weight that is listed twice");
+    // This is scratch memory. Until the history is full, it has tensors that cannot be saved.
+    if (auto* lbfgs = dynamic_cast<torch::optim::LBFGSParamState*>(state.get()))
+      lbfgs->al().reset();
+  }
   torch::serialize::OutputArchive archive;
   optimizer.save(archive);
   std::vector<std::uint8_t> bytes;
@@ -37,6 +46,28 @@ inline std::vector<std::uint8_t> save_optimizer(const torch::optim::Optimizer& o
     return size;
   });
   return bytes;
+}
+
+/// LibTorch moves the saved state to a weight each time that it is listed, which leaves a tied one
+/// with none. So other tensors stand in for the repeats.
+inline void load_once_per_weight(torch::optim::Optimizer& optimizer,
+                                 torch::serialize::InputArchive& archive) {
+  std::vector<std::pair<torch::Tensor*, torch::Tensor>> repeats;
+  const auto restore = c10::make_scope_exit([&] {
+    for (const auto& [place, weight] : repeats) {
+      optimizer.state().erase(place->unsafeGetTensorImpl());
+      *place = weight;
+    }
+  });
+  std::set<const void*> seen;
+  for (torch::optim::OptimizerParamGroup& group : optimizer.param_groups()) {
+    for (torch::Tensor& weight : group.params()) {
+      if (!weight.defined() || seen.insert(weight.unsafeGetTensorImpl()).second) continue;
+      repeats.emplace_back(&weight, weight);
+      weight = weight.detach();
+    }
+  }
+  optimizer.load(archive);
 }
 
 /// The state ends on the devices of this rank's weights, wherever it was saved.
@@ -52,7 +83,7 @@ inline void load_optimizer(torch::optim::Optimizer& optimizer,
   // LibTorch would keep the state of a weight for which none was saved.
   if (torch::serialize::InputArchive saved; archive.try_read("state", saved))
     optimizer.state().clear();
-  optimizer.load(archive);
+  load_once_per_weight(optimizer, archive);
   for (const torch::Tensor& weight : weights) {
     const auto found = optimizer.state().find(weight.unsafeGetTensorImpl());
     if (found == optimizer.state().end()) continue;

@@ -122,12 +122,17 @@ class Replica {
  private:
   using Bytes = HostTensor::Bytes;
 
-  /// A program's own optimizer may refuse to be saved. Without a state, the others miss nothing.
+  /// DDP never saves an optimizer, so one of the program's own may refuse that. It can go on unless
+  /// it has a state that the others would visibly miss.
   static std::vector<std::uint8_t> save_for_others(const torch::optim::Optimizer& optimizer) {
     try {
       return save_optimizer(optimizer);
-    } catch (const std::exception&) {
+    } catch (const std::exception& error) {
       if (!optimizer.state().empty()) throw;
+      const auto* own = dynamic_cast<const c10::Error*>(&error);
+      TORCH_WARN("gradwire: ", type_of(optimizer),
+                 " is not copied to the other ranks, because saving it has failed: ",
+                 own != nullptr ? own->what_without_backtrace() : error.what());
       return {};
     }
   }
