@@ -68,7 +68,8 @@ struct SeenGradient {
   std::span<const std::uint8_t> values = {};
   /// For `note_seen_applied` after a single pass, it can take the place of the values.
   std::optional<double> norm = {};
-  bool has_moved = false;  ///< The weights have changed since the last step of the averager.
+  bool has_moved = false;  ///< Something that is not reported has applied the last mean.
+  bool is_probe = false;   ///< The loop has changed the weights since, but has taken no step.
 };
 
 /// A number that all ranks must share, such as a learning rate.
@@ -291,7 +292,8 @@ class GradientAverager {
 
   // A class such as DataParallel uses these to find out by itself what the loop does.
 
-  /// Promises the next two reports. `held` lists the parameters of the optimizer.
+  /// Promises the next two reports, and to apply each mean with the settings that it needs. `held`
+  /// lists the parameters of the optimizer.
   void watch(std::span<const std::size_t> held);
   /// Reports the awaited gradients before each backward pass. The next step accumulates onto those
   /// that are still there, which its buffer must then include.
@@ -301,6 +303,12 @@ class GradientAverager {
   bool is_awaited(std::size_t parameter) const;
   /// Saves the state as it would be after that report of the awaited gradients.
   std::vector<std::uint8_t> save_seen(std::span<const SeenGradient> left) const;
+  /// Collective, after each optimizer step and in place of `note_weights`. Now and then it takes a
+  /// sample, which the next step compares without failing. It returns those of the parameters
+  /// `among` that have differed on some rank, and the caller must broadcast them from rank 0. While
+  /// a rank has joined it returns none, because all weights are broadcast after that.
+  std::vector<std::size_t> compare_weights(const WeightReader& read,
+                                           std::span<const std::size_t> among);
 
  private:
   std::shared_ptr<void> own_buffer();

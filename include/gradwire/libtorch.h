@@ -10,6 +10,7 @@
 
 #include <exception>
 
+#include "gradwire/libtorch/buffers.h"
 #include "gradwire/libtorch/optimizers.h"
 #include "gradwire/libtorch/passes.h"
 #include "gradwire/libtorch/replica.h"
@@ -17,8 +18,9 @@
 namespace gradwire::mpi {
 
 /// Does for LibTorch what DistributedDataParallel does for PyTorch, with compression. After `step`,
-/// all ranks have the same weights and buffers, or all throw the same Error. Ranks whose program
-/// changes their options or weights differently get an Error(transport) that names the difference.
+/// all ranks have the same weights and buffers, or all throw the same Error. Between steps, a rank
+/// may change its weights in its own way. A tensor that still differs after `step` soon takes rank
+/// 0's values, with a warning. Ranks whose options differ get an Error(transport) that names one.
 ///
 /// All ranks make the same calls. The optimizers must outlive the last of them, but the object
 /// itself may outlive MPI_Finalize.
@@ -37,6 +39,7 @@ class DataParallel {
       : model_(parts),
         averager_(comm, spec, model_.describe()),
         replica_(model_, averager_, rank_in(comm)),
+        buffers_(model_, averager_),
         optimizers_(model_, averager_),
         means_(model_, averager_),
         passes_(model_, averager_, means_) {
@@ -56,8 +59,8 @@ class DataParallel {
 
   /// Runs the backward pass while it exchanges the gradients. Each `.grad()` is then the mean over
   /// all ranks, including what earlier passes of either kind have accumulated, and the buffers are
-  /// those of rank 0. The next call reuses the memory of those means. A batch that the loop clears
-  /// without `step` leaves no trace.
+  /// those of rank 0, except that one which a graph still needs waits for `step`. A batch that the
+  /// loop clears without `step` leaves no trace.
   ///
   /// If any rank's pass throws, or a lossy method meets a NaN, all ranks clear their gradients and
   /// throw the same Error. They can go on with the next batch, unless its kind is `transport`. A
@@ -92,6 +95,8 @@ class DataParallel {
   void discard() {
     averager_.discard();
     passes_.clear_gradients();
+    means_.forget();
+    optimizers_.forget_steps();
   }
 
   /// Tells a lossy method by what the loss is multiplied, as GradientAverager::set_loss_scale does.
@@ -107,7 +112,7 @@ class DataParallel {
   void join() {
     optimizers_.describe();
     means_.look();
-    if (const std::optional<int> root = averager_.join(passes_.buffer())) {
+    if (const std::optional<int> root = averager_.join(passes_.vacant_buffer())) {
       replica_.broadcast(*root);
       restart();
     }
@@ -119,6 +124,7 @@ class DataParallel {
   /// since the start. The modules must still exist.
   void broadcast_buffers() {
     model_.find_buffers();
+    buffers_.forget();
     replica_.broadcast_buffers();
   }
 
@@ -163,6 +169,7 @@ class DataParallel {
   void restart() {
     passes_.clear_gradients();
     passes_.renew_hooks();
+    buffers_.forget();
     means_.forget();
     optimizers_.forget_steps();
     served_.clear();
@@ -178,9 +185,8 @@ class DataParallel {
     optimizers_.describe();
     means_.look();
     model_.check_unchanged();
-    optimizers_.check_no_own_step();
+    optimizers_.check_no_own_step(means_);
     passes_.renew_hooks();
-    replica_.offer_weights();
   }
 
   /// Takes a step of the averager, in which `hand_over` gives it the gradients.
@@ -202,10 +208,9 @@ class DataParallel {
       }
     };
     attempt([&] { prepare(); });
-    averager_.begin(passes_.buffer(), options.samples);
+    averager_.begin(passes_.buffer_for_step(), options.samples);
     attempt(hand_over);
-    std::vector<detail::HostTensor> buffers;
-    attempt([&] { buffers = replica_.offer_buffers(); });
+    attempt([&] { buffers_.offer(); });
     try {
       averager_.finish(failure);
     } catch (const Error& error) {
@@ -218,7 +223,7 @@ class DataParallel {
       }
     }
     passes_.deliver();
-    replica_.follow_buffers(buffers);
+    buffers_.follow(options.retain_graph);
     samples_ = options.samples.value_or(1);
     has_exchanged_ = true;
     served_.clear();
@@ -275,8 +280,10 @@ class DataParallel {
     }
     ++steps_;
     means_.note_stepped(held);
-    optimizers_.note_stepped(chosen);
+    optimizers_.forget_steps();
+    buffers_.note_stepped(chosen);
     if (averager_.needs_resync()) replica_.resync();
+    replica_.mend_weights(model_.settled_by(chosen));
     show_warnings();
     return loss;
   }
@@ -288,6 +295,7 @@ class DataParallel {
   detail::Model model_;
   GradientAverager averager_;
   detail::Replica replica_;
+  detail::Buffers buffers_;
   detail::Optimizers optimizers_;
   detail::Means means_;
   detail::Passes passes_;

@@ -164,7 +164,7 @@ Loop::Uses Loop::uses_after(const std::vector<Sight>& sights) const {
   std::ranges::transform(records_, uses.begin(), &Record::use);
   Numbers gone;
   bool has_held_moved = false;
-  for (const auto& [t, size, has_moved] : sights) {
+  for (const auto& [t, size, has_moved, is_probe] : sights) {
     const Record& record = records_.at(t);
     if (!record.is_pending) continue;
     if (size.value_or(0) != 0) {
@@ -191,6 +191,7 @@ Numbers Loop::look(const std::vector<Sight>& sights) {
   Numbers cleared;
   for (const Sight& sight : sights) {
     Record& record = records_[sight.tensor];
+    if (sight.is_probe) record.streak = 0;
     const bool was_cleared = std::exchange(record.use, uses[sight.tensor]) == Use::cleared;
     if (record.use == Use::cleared && !was_cleared && !record.is_void)
       cleared.push_back(sight.tensor);

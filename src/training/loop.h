@@ -65,6 +65,8 @@ struct Sight {
   std::size_t tensor = 0;
   std::optional<double> size;  ///< This is any norm of its gradient, if it has one.
   bool has_moved = false;      ///< Its weights have changed since the last pass.
+  /// They have changed without a step. The pass has served a purpose, but does not count.
+  bool is_probe = false;
 };
 
 /// What a rank has found in a pass. The ranks combine each field by its maximum.

@@ -420,10 +420,18 @@ TEST(Libtorch, StopsALossyLoopThatCallsTheOptimizerItself) {
   const auto net = Net::make();
   auto optimizer = sgd_for(*net);
   DataParallel parallel(*net, optimizer, MPI_COMM_WORLD, "dgc");
-  parallel.backward(net->loss(0));
-  optimizer.step();
-  optimizer.zero_grad();
-  EXPECT_THAT(error_of([&] { parallel.backward(net->loss(1)); }), HasSubstr("DataParallel::step"));
+  // The first step creates the state, as loading it would.
+  for (int batch = 0; batch < 2; ++batch) {
+    parallel.backward(net->loss(batch));
+    optimizer.step();
+    optimizer.zero_grad();
+  }
+  for (int attempt = 0; attempt < 2; ++attempt) {
+    EXPECT_THAT(error_of([&] { parallel.backward(net->loss(2)); }),
+                HasSubstr("DataParallel::step"));
+  }
+  parallel.discard();
+  take_step(*net, optimizer, parallel, 2);
 }
 
 TEST(Libtorch, RefusesATensorThatTheOptimizerGetsLater) {

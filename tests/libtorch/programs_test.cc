@@ -369,6 +369,42 @@ TEST(Passes, HandOverAGradientBeforeTheEarlierLayersRunEvenAfterLoading) {
   }
 }
 
+TEST(Passes, MoveAKeptMeanAwayAndGoOnInTheSameMemory) {
+  if (!device().is_cpu()) GTEST_SKIP();
+  const Perceptron net;
+  optim::SGD optimizer(net.weights(), 0.1);
+  DataParallel parallel({optimizer}, MPI_COMM_WORLD);
+  const auto pass = [&](int step) {
+    optimizer.zero_grad();
+    if (step == 2) net.loss(whole_batch(step)).backward();
+    parallel.backward(net.loss(share_of(whole_batch(step))));
+    return net.first.grad().data_ptr();
+  };
+  const void* const memory = pass(0);
+  const Tensor kept = net.first.grad()[3];
+  const Tensor values = kept.clone();
+  for (const int step : {1, 2}) EXPECT_EQ(pass(step), memory);
+  EXPECT_TRUE(have_same_bits(kept, values));
+
+  const Tensor last = net.first.grad();
+  const Tensor last_values = last.clone();
+  parallel.backward(net.second.sum());
+  if (is_last_rank()) parallel.backward(net.second.sum());
+  parallel.join();
+  EXPECT_TRUE(have_same_bits(last, last_values));
+}
+
+TEST(Passes, LeaveAnAssignedGradientUnchangedWithoutAPass) {
+  const Tensor weight = weight_of({4});
+  optim::SGD optimizer({weight}, 0.1);
+  DataParallel parallel({optimizer}, MPI_COMM_WORLD);
+  const Tensor own = torch::full_like(weight, 2 * rank());
+  weight.mutable_grad() = own;
+  parallel.step();
+  EXPECT_EQ(own[0].item<int>(), 2 * rank());
+  EXPECT_FLOAT_EQ(weight.grad()[0].item<float>(), static_cast<float>(world() - 1));
+}
+
 /// The guide shows its three calls.
 TEST(Tensors, OfSeveralModulesAreNamedByPosition) {
   nn::Linear encoder(32, 32);
@@ -442,6 +478,23 @@ TEST(Tensors, ARetainedGraphSurvivesTheBuffersUpdate) {
   parallel.backward(y.sum(), {.retain_graph = true});
   parallel.backward(y.square().sum());
   EXPECT_TRUE(is_same_on_all_ranks(norm->running_mean));
+}
+
+TEST(Tensors, AutogradSeesABufferThatWasOverwritten) {
+  for (const bool steps : {false, true}) {
+    nn::Module module;
+    const Tensor weight = module.register_parameter("weight", weight_of({4}));
+    const Tensor gain = module.register_buffer("gain", torch::ones(4, device()));
+    DataParallel parallel({module}, MPI_COMM_WORLD);
+    gain.fill_(1 + rank());
+    const Tensor loss = (weight * gain).sum();
+    parallel.backward(loss, {.retain_graph = true});
+    EXPECT_EQ(gain[0].item<int>(), 1 + rank());
+    steps ? void(parallel.step()) : parallel.broadcast_buffers();
+    EXPECT_EQ(gain[0].item<int>(), 1);
+    if (world() == 1) continue;
+    EXPECT_THAT(error_of([&] { parallel.backward(loss); }), HasSubstr("modified by an inplace"));
+  }
 }
 
 // --- replicas ----------------------------------------------------------------------------------
@@ -524,7 +577,7 @@ TEST(Replicas, StayEqualUnderAnOptimizerOfTheProgramsOwn) {
   EXPECT_TRUE(is_same_on_all_ranks(flat(net.weights())));
 }
 
-TEST(Replicas, StopSoonAfterOneRankIsDisturbed) {
+TEST(Replicas, MendWeightsAndRefuseOptionsThatOneRankHasDisturbed) {
   if (world() == 1) GTEST_SKIP();
   for (unsigned seed = 0; seed < (device().is_cpu() ? 8U : 2U); ++seed) {
     std::mt19937 random(seed);
@@ -533,14 +586,46 @@ TEST(Replicas, StopSoonAfterOneRankIsDisturbed) {
     const std::size_t which = random() % 2;
     Job job(seed % 4 < 2 ? "hhuff" : "dgc");
     job.train(0, step);
+    if (seed % 2 == 0) {
+      const Warnings warnings;
+      for (const int first : {step, step + 9}) {
+        if (is_culprit) job.net.weights()[which].detach().mul_(1.05);
+        job.train(first, first + 9);
+        EXPECT_TRUE(is_same_on_all_ranks(job.net.weights()[which])) << seed;
+      }
+      warnings.expect_only(c10::str("'tensor", which, "' differ").c_str());
+      continue;
+    }
     auto& options = dynamic_cast<optim::SGDOptions&>(job.optimizer.param_groups()[0].options());
-    const bool hits_weights = seed % 2 == 0;
-    if (is_culprit && hits_weights) job.net.weights()[which].detach().mul_(1.05);
-    if (is_culprit && !hits_weights) which == 0 ? options.lr(0.19) : options.momentum(0.8);
-    const std::string error = error_of([&] { job.train(step, step + (hits_weights ? 100 : 1)); });
-    const std::string option = which == 0 ? "lr in group 0" : "momentum in group 0";
-    EXPECT_THAT(error, HasSubstr(hits_weights ? c10::str("tensor", which) : option)) << seed;
+    if (is_culprit) which == 0 ? options.lr(0.19) : options.momentum(0.8);
+    const std::string error = error_of([&] { job.train(step, step + 1); });
+    EXPECT_THAT(error, HasSubstr(which == 0 ? "lr in group 0" : "momentum in group 0")) << seed;
     EXPECT_TRUE(is_same_on_all_ranks(std::vector<std::uint8_t>(error.begin(), error.end())));
+  }
+}
+
+TEST(Replicas, TrainAnEmbeddingWithALargestNormOnUnevenData) {
+  if (!device().is_cpu()) GTEST_SKIP() << "the stand-in is too slow for so many steps";
+  for (const char* const spec : {"hhuff", "topk(keep=0.1)"}) {
+    torch::manual_seed(0);
+    nn::Embedding table(nn::EmbeddingOptions(40, 32).max_norm(1));
+    nn::Linear head(32, 4);
+    optim::Adam optimizer({table->weight, head->weight, head->bias}, 0.03);
+    DataParallel parallel({table, head, optimizer}, MPI_COMM_WORLD, spec);
+    const Warnings warnings;
+    const auto loss = [&](const Tensor& words) {
+      return torch::cross_entropy_loss(head(table(words)), words % 4);
+    };
+    torch::manual_seed(1 + rank());
+    for (int step = 0; step < (is_last_rank() ? 80 : 60); ++step) {
+      optimizer.zero_grad();
+      parallel.backward(loss(torch::randint(40, {8})));
+      parallel.step();
+    }
+    parallel.join();
+    if (world() > 1) warnings.expect_only("'0.weight' differ");
+    EXPECT_TRUE(is_same_on_all_ranks(table->weight));
+    EXPECT_LT(loss(torch::arange(40)).item<double>(), 0.2) << spec;
   }
 }
 
@@ -597,6 +682,20 @@ TEST_P(LossyLoop, TakesASkippedBatchBack) {
   const Tensor expected = update(0, 2);
   for (const int way : {0, 1, 2, 3}) EXPECT_TRUE(have_same_bits(update(way, -3), expected)) << way;
   EXPECT_LT(distance(expected, calm()), 1e-4);
+}
+
+TEST_P(LossyLoop, TakesABatchBackAfterWhichTheWeightsHaveMovedWithoutAStep) {
+  const auto update = [](bool moves) {
+    return update_of(GetParam(), [&](Job& job, const auto& loss) {
+      job.parallel.backward(loss(-3));
+      const Tensor before = job.net.first.detach().clone();
+      if (moves) job.net.first.data().add_(1);
+      job.optimizer.zero_grad();
+      job.parallel.backward(loss(1));
+      job.net.first.data().copy_(before);
+    });
+  };
+  EXPECT_TRUE(have_same_bits(update(true), update(false)));
 }
 
 TEST_P(LossyLoop, AccumulatesPassesOfEitherKind) {
@@ -708,6 +807,8 @@ TEST(Dgc, StopsALoopThatStepsOneOfTwoOptimizersItself) {
   optim::SGD body({net.first}, with_momentum(0.1));
   optim::SGD head({net.second}, with_momentum(0.1));
   DataParallel parallel({body, head}, MPI_COMM_WORLD, "dgc");
+  parallel.backward(net.loss(whole_batch(0)));
+  parallel.step();
   parallel.backward(net.loss(whole_batch(0)));
   parallel.step(body);
   head.step();

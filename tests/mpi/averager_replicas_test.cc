@@ -80,6 +80,29 @@ TEST(AveragerReplicas, AllRanksSoonNameWhatOneRankHasDisturbed) {
   }
 }
 
+TEST(AveragerReplicas, AllRanksLearnWhichWeightsHaveDifferedAfterAStep) {
+  if (world_size() == 1) GTEST_SKIP();
+  GradientAverager averager(MPI_COMM_WORLD, "lossless", small_model());
+  bool differs = false;
+  const mpi::WeightReader read = [&](std::size_t parameter, std::size_t /*first*/,
+                                     std::size_t /*stride*/, std::span<double> values) {
+    std::ranges::fill(values, differs && parameter == 2 ? 2 : 1);
+    return DType::f32;
+  };
+  using Numbers = std::vector<std::size_t>;
+  flat_step(averager, 0);
+  // With two exchanges each, the steps never end at a multiple of the interval between samples.
+  for (unsigned step = 0; step < 12; ++step) {
+    flat_step(averager, step);
+    flat_step(averager, step);
+    differs |= step == 1 && world_rank() + 1 == world_size();
+    EXPECT_EQ(averager.compare_weights(read, Numbers{0}), Numbers());
+    EXPECT_EQ(averager.compare_weights(read, Numbers{1, 2}), step == 4 ? Numbers{2} : Numbers());
+    differs &= step != 4;
+  }
+  EXPECT_THAT(warnings_of(averager), HasSubstr("differ between the ranks"));
+}
+
 TEST(AveragerReplicas, RoundingAndTheDriftOfSgcAreNoDifference) {
   for (const bool drifts : {false, true}) {
     GradientAverager averager(MPI_COMM_WORLD, drifts ? "sgc" : "lossless", small_model());

@@ -5,6 +5,7 @@
 
 #include <torch/utils.h>
 
+#include "gradwire/hash.h"
 #include "gradwire/libtorch/parameter.h"
 
 namespace gradwire::mpi::detail {
@@ -37,7 +38,13 @@ class HostTensor {
   }
   std::span<std::uint8_t> values() const { return bytes_of(values_); }
 
-  /// Makes the tensor equal to another one, even in its shape.
+  std::uint64_t hash() const { return (31 * xxh3_64(form())) + xxh3_64(values()); }
+  bool equals(Bytes other_form, Bytes other_values) const {
+    return std::ranges::equal(form(), other_form) && have_same(other_values);
+  }
+
+  /// Makes the tensor equal to another one, even in its shape. Autograd learns of any change. The
+  /// other values may have been written to `values()`, but then only if they differ.
   void assign(Bytes other_form, Bytes other_values) const {
     const bool has_form = std::ranges::equal(form(), other_form);
     if (has_form && tensor_.layout() == torch::kStrided) {
@@ -46,14 +53,15 @@ class HostTensor {
         if (have_same(other_values)) return;
         std::ranges::copy(other_values, values().begin());
       }
-      // A retained graph would refuse a buffer whose version has changed.
       if (values_.data_ptr() != tensor_.data_ptr())
         without_repeats(tensor_.variable_data()).copy_(values_);
+      note_write(tensor_);
     } else if (!has_form || other_values.data() == values().data() || !have_same(other_values)) {
       const torch::Tensor other = build(other_form, other_values, tensor_.device());
       const torch::NoGradGuard no_grad;
       if (other.layout() == torch::kStrided || other.is_sparse()) {
         tensor_.set_data(other);
+        note_write(tensor_);
       } else {  // `set_data` ignores compressed layouts.
         tensor_.resize_as_sparse_(other).copy_(other);
       }
@@ -130,5 +138,19 @@ class HostTensor {
   std::vector<std::int64_t> form_;
   torch::Tensor values_;
 };
+
+inline std::vector<HostTensor> on_host(const NamedTensors& tensors) {
+  std::vector<HostTensor> found;
+  for (const auto& [name, tensor] : tensors) found.emplace_back(tensor);
+  return found;
+}
+
+/// Returns each tensor's form and values.
+inline std::vector<HostTensor::Bytes> pieces_of(const std::vector<HostTensor>& tensors) {
+  std::vector<HostTensor::Bytes> pieces;
+  for (const HostTensor& tensor : tensors)
+    pieces.insert(pieces.end(), {tensor.form(), tensor.values()});
+  return pieces;
+}
 
 }  // namespace gradwire::mpi::detail

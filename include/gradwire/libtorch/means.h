@@ -3,6 +3,7 @@
 
 #include "gradwire/hash.h"
 #include "gradwire/libtorch/model.h"
+#include "gradwire/libtorch/optimizer_state.h"
 #include "gradwire/libtorch/stamp.h"
 
 namespace gradwire::mpi::detail {
@@ -17,15 +18,28 @@ class Means {
 
   /// The arguments must outlive it.
   Means(const Model& model, GradientAverager& averager)
-      : parameters_(&model.parameters()), averager_(&averager), records_(parameters_->size()) {}
+      : parameters_(&model.parameters()),
+        optimizers_(&model.optimizers()),
+        averager_(&averager),
+        records_(parameters_->size()) {}
 
   /// An exchange has left this parameter's gradient the same on all ranks.
   void note_delivered(std::size_t number) {
     Record& record = records_[number];
     record.stamp = Stamp(gradient_of(number));
     record.is_new = averager_->is_used(number) || record.is_new;
-    ++record.passes;
-    if (averager_->is_awaited(number)) record.sample = sample_of(number).clone();
+    const bool follows_a_pass = record.passes++ > 0;
+    if (!averager_->is_awaited(number)) return;
+    if (follows_a_pass && have_weights_changed(number)) ++record.changes;
+    record.sample = sample_of(number).clone();
+    record.state = Stamp(state_of(number));
+  }
+
+  /// Tells whether the program has called the optimizer's own `step` since the last exchange. That
+  /// scales the state and adds to it, whereas a restored state is new or is written once.
+  bool has_own_step(std::size_t number) const {
+    const Record& record = records_[number];
+    return record.passes > 0 && record.state.writes_to(state_of(number)) >= 2;
   }
 
   /// Tells whether the program has written a gradient, other than by zeroing it.
@@ -59,8 +73,10 @@ class Means {
       const Record& record = records_[i];
       if (!parameter.is_trained || !averager_->is_awaited(i) || parameter.has_changed()) continue;
       see(i, record.stamp.is_of(gradient_of(i)), seen);
-      seen.gradients.back().has_moved =
-          record.sample.defined() && !sample_of(i).to(record.sample.device()).equal(record.sample);
+      const bool has_changed = have_weights_changed(i);
+      SeenGradient& gradient = seen.gradients.back();
+      gradient.has_moved = has_own_step(i) || (has_changed && record.changes >= kMostProbes);
+      gradient.is_probe = has_changed && !gradient.has_moved;
     }
     return seen;
   }
@@ -91,21 +107,28 @@ class Means {
   /// They have stepped, so the gradients are the same on all ranks, whatever edits they have had.
   void note_stepped(std::span<const std::size_t> numbers) {
     for (const std::size_t number : numbers)
-      records_[number] = {.stamp = Stamp(gradient_of(number)), .sample = records_[number].sample};
+      records_[number] = {.stamp = Stamp(gradient_of(number))};
   }
 
-  /// The weights have been replaced, which must not look like a step on some ranks only.
+  /// The means are gone. The weights may have been replaced, which must not look like a step on
+  /// some ranks only.
   void forget() {
     for (Record& record : records_) record = {.passes = record.passes + 1};
   }
 
  private:
+  /// Weights that change without a step are being perturbed, restored or loaded. After so many such
+  /// passes, the loop is taken to apply the means by hand, and the earlier ones count after all.
+  static constexpr unsigned kMostProbes = 2;
+
   // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
   struct Record {
     Stamp stamp = {};  ///< It is of the gradient, when that was last the same on all ranks.
     torch::Tensor sample = {};  ///< These are some of the weights at the time of the last exchange.
+    Stamp state = {};           ///< It is of the optimizer's state at that time.
     unsigned passes = 0;        ///< So many have been exchanged since the last step.
-    bool is_new = false;        ///< One of them has given a mean.
+    unsigned changes = 0;       ///< The weights have changed between so many of them.
+    bool is_new = false;        ///< One of the passes has given a mean.
   };
   // NOLINTEND(readability-redundant-member-init)
 
@@ -119,6 +142,23 @@ class Means {
     return (*parameters_)[number].flat_weights().slice(0, 0, std::max<std::int64_t>(share, 1024));
   }
 
+  bool have_weights_changed(std::size_t number) const {
+    const torch::Tensor& sample = records_[number].sample;
+    return sample.defined() && !sample_of(number).to(sample.device()).equal(sample);
+  }
+
+  /// Returns a tensor to which each step of the weight's optimizer writes, if it has one.
+  torch::Tensor state_of(std::size_t number) const {
+    for (const torch::optim::Optimizer* optimizer : *optimizers_) {
+      const auto& states = optimizer->state();
+      const auto found = states.find((*parameters_)[number].weight.unsafeGetTensorImpl());
+      if (found == states.end() || !found->second) continue;
+      if (const auto tensors = tensors_of(*found->second); !tensors.empty())
+        return *tensors.front();
+    }
+    return {};
+  }
+
   void see(std::size_t number, bool exists, Seen& seen) const {
     seen.gradients.push_back({.parameter = number, .exists = exists});
     if (!exists) return;
@@ -127,6 +167,7 @@ class Means {
   }
 
   const std::vector<Parameter>* parameters_;
+  const std::vector<torch::optim::Optimizer*>* optimizers_;
   GradientAverager* averager_;
   std::vector<Record> records_;
 };

@@ -9,8 +9,6 @@
 
 namespace gradwire::mpi::detail {
 
-using NamedTensors = std::vector<std::pair<std::string, torch::Tensor>>;
-
 /// Parameters are numbered in the order of the parts, and those that only an optimizer has come
 /// last. Tied weights appear once, under their first name.
 class Model {
@@ -68,6 +66,19 @@ class Model {
         }
       }
     }
+    return numbers;
+  }
+
+  /// Returns the numbers of the trained parameters, except those that only other optimizers have.
+  std::vector<std::size_t> settled_by(std::span<torch::optim::Optimizer* const> optimizers) const {
+    std::vector<bool> is_open(parameters_.size());
+    if (optimizers.size() < optimizers_.size()) {
+      for (const std::size_t number : held_by(optimizers_)) is_open[number] = true;
+      for (const std::size_t number : held_by(optimizers)) is_open[number] = false;
+    }
+    std::vector<std::size_t> numbers;
+    for (std::size_t i = 0; i < parameters_.size(); ++i)
+      if (parameters_[i].is_trained && !is_open[i]) numbers.push_back(i);
     return numbers;
   }
 

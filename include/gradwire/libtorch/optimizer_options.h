@@ -20,15 +20,12 @@ const State* state_of(const torch::optim::Optimizer& optimizer, const torch::Ten
   return dynamic_cast<const State*>(found->second.get());
 }
 
-/// Returns Adam's steps for a weight. Under SGD it is a number that changes with each step.
-inline std::int64_t progress_of(const torch::optim::Optimizer& optimizer,
-                                const torch::Tensor& weight) {
+inline std::int64_t adam_steps_of(const torch::optim::Optimizer& optimizer,
+                                  const torch::Tensor& weight) {
   namespace optim = torch::optim;
   if (const auto* adam = state_of<optim::AdamParamState>(optimizer, weight)) return adam->step();
-  if (const auto* adamw = state_of<optim::AdamWParamState>(optimizer, weight)) return adamw->step();
-  const auto* sgd = state_of<optim::SGDParamState>(optimizer, weight);
-  return sgd != nullptr && sgd->momentum_buffer().defined() ? 1 + sgd->momentum_buffer()._version()
-                                                            : 0;
+  const auto* adamw = state_of<optim::AdamWParamState>(optimizer, weight);
+  return adamw != nullptr ? adamw->step() : 0;
 }
 
 inline OptimizerSettings settings_of(const torch::optim::Optimizer& optimizer,
@@ -41,7 +38,7 @@ inline OptimizerSettings settings_of(const torch::optim::Optimizer& optimizer,
   const auto with_betas = [&](const auto& own) -> OptimizerSettings {
     const auto& [beta1, beta2] = own.betas();
     if (!is_adaptable(optimizer)) return other(beta1);
-    return AdamSettings{.beta1 = beta1, .beta2 = beta2, .steps = progress_of(optimizer, weight)};
+    return AdamSettings{.beta1 = beta1, .beta2 = beta2, .steps = adam_steps_of(optimizer, weight)};
   };
   if (const auto* sgd = dynamic_cast<const optim::SGDOptions*>(&options)) {
     if (!is_adaptable(optimizer)) return other(sgd->momentum());

@@ -5,7 +5,7 @@
 
 #include <c10/util/ScopeExit.h>
 
-#include "gradwire/libtorch/model.h"
+#include "gradwire/libtorch/means.h"
 #include "gradwire/libtorch/optimizer_options.h"
 
 namespace gradwire::mpi::detail {
@@ -93,51 +93,34 @@ class Optimizers {
     for (const auto& [weight, mean, rate] : velocities) weight.data().sub_(mean, rate);
   }
 
-  /// After a step of some optimizers, this takes over the averager's duty to stop a loop that
-  /// applies the others' means without their changed settings.
-  void note_stepped(std::span<Optimizer* const> stepped) {
-    passed_over_.clear();
+  /// Throws if an optimizer has applied a mean without its changed settings, and then again until
+  /// `forget_steps`.
+  void check_no_own_step(const Means& means) {
     for (const Optimizer* optimizer : model_->optimizers()) {
-      if (!adapts(*optimizer) || std::ranges::count(stepped, optimizer) > 0) continue;
+      if (!adapts(*optimizer)) continue;
       for (const torch::optim::OptimizerParamGroup& group : optimizer->param_groups()) {
         for (const torch::Tensor& weight : group.params()) {
-          const std::optional<std::size_t> number = adapted_number(*optimizer, weight);
-          if (!number || !averager_->is_awaited(*number) ||
-              !differs(settings_of(*optimizer, group.options(), weight), *number))
-            continue;
-          passed_over_.push_back({
-              .optimizer = optimizer,
-              .number = *number,
-              .progress = progress_of(*optimizer, weight),
-          });
+          const std::optional<std::size_t> number = model_->number_of(weight);
+          if (own_step_.empty() && number && owners_[*number] == optimizer &&
+              means.has_own_step(*number) &&
+              differs(settings_of(*optimizer, group.options(), weight), *number)) {
+            own_step_ = type_of(*optimizer) + " has stepped " + model_->parameters()[*number].name;
+          }
         }
       }
     }
+    TORCH_CHECK(own_step_.empty(), own_step_,
+                " without the settings that the method needs. Call DataParallel::step() in place "
+                "of the optimizer's step()");
   }
 
-  void check_no_own_step() {
-    for (const auto& [optimizer, number, progress] : passed_over_) {
-      const Parameter& parameter = model_->parameters()[number];
-      TORCH_CHECK(progress_of(*optimizer, parameter.weight) == progress, type_of(*optimizer),
-                  " has stepped ", parameter.name,
-                  " without the settings that the method needs. Call DataParallel::step() instead");
-    }
-    passed_over_.clear();
-  }
-
-  void forget_steps() { passed_over_.clear(); }
+  void forget_steps() { own_step_.clear(); }
 
  private:
   /// A mean that already is a velocity. It is set aside while SGD applies the weight decay.
   struct Velocity {
     torch::Tensor weight, mean;
     double rate;
-  };
-
-  struct PassedOver {
-    const Optimizer* optimizer;
-    std::size_t number;
-    std::int64_t progress;
   };
 
   /// Options of a program's own need not have a rate, and then throw, which is slow.
@@ -193,7 +176,7 @@ class Optimizers {
   const Model* model_;
   GradientAverager* averager_;
   std::vector<const Optimizer*> owners_;  ///< A parameter has one if a single optimizer holds it.
-  std::vector<PassedOver> passed_over_;
+  std::string own_step_;  ///< It says which optimizer the program has stepped itself, if any.
   std::set<std::type_index> without_rate_;
 };
 

@@ -13,6 +13,8 @@
 
 namespace gradwire::mpi::detail {
 
+using NamedTensors = std::vector<std::pair<std::string, torch::Tensor>>;
+
 inline DType dtype_of(c10::ScalarType type) {
   if (type == torch::kFloat) return DType::f32;
   if (type == torch::kBFloat16) return DType::bf16;
@@ -103,6 +105,11 @@ struct Parameter {
 /// The tensor must be in host memory, without gaps.
 inline std::span<std::uint8_t> bytes_of(const torch::Tensor& tensor) {
   return {static_cast<std::uint8_t*>(tensor.data_ptr()), tensor.nbytes()};
+}
+
+/// After this, autograd refuses a graph that has saved the tensor.
+inline void note_write(const torch::Tensor& tensor) {
+  if (!tensor.is_inference()) tensor.unsafeGetTensorImpl()->bump_version();
 }
 
 }  // namespace gradwire::mpi::detail

@@ -8,11 +8,13 @@
 #include <limits>
 #include <mutex>
 
+#include <ATen/MemoryOverlap.h>
 #include <c10/util/ScopeExit.h>
 #include <torch/csrc/autograd/graph_task.h>
 #include <torch/utils.h>
 
 #include "gradwire/libtorch/accumulator_hooks.h"
+#include "gradwire/libtorch/gradient_buffer.h"
 #include "gradwire/libtorch/means.h"
 
 namespace gradwire::mpi::detail {
@@ -24,7 +26,7 @@ class Passes {
       : parameters_(&model.parameters()),
         averager_(&averager),
         means_(&means),
-        buffer_(model.allocate(averager.bytes())),
+        buffer_(model.parameters(), averager, model.allocate(averager.bytes())),
         records_(parameters_->size()) {
     renew_hooks();
   }
@@ -34,7 +36,18 @@ class Passes {
   Passes(Passes&&) = delete;
   Passes& operator=(Passes&&) = delete;
 
-  FlatBuffer buffer() const { return bytes_of(buffer_); }
+  /// Returns the buffer for a step. Only the gradients to which that step adds are still in it.
+  FlatBuffer buffer_for_step() {
+    for (std::size_t i = 0; i < records_.size(); ++i)
+      if (!buffer_.holds(i, gradient_of(i))) buffer_.vacate(i);
+    return buffer_.bytes();
+  }
+
+  /// Returns the buffer once no tensor is in it.
+  FlatBuffer vacant_buffer() {
+    for (std::size_t i = 0; i < records_.size(); ++i) buffer_.vacate(i);
+    return buffer_.bytes();
+  }
 
   /// Hooks the weights whose accumulators are new.
   void renew_hooks() {
@@ -61,6 +74,7 @@ class Passes {
   /// Runs the pass of a step that has begun, if there is a loss, and hands over all gradients.
   void run(const torch::Tensor& loss, const BackwardOptions& options) {
     has_samples_ = options.samples != std::uint64_t{0};
+    find_homes(/*is_pass=*/loss.defined() || !has_samples_);
     if (loss.defined() && has_samples_) {
       is_in_pass_ = true;
       const auto leave = c10::make_scope_exit([&] { is_in_pass_ = false; });
@@ -77,8 +91,7 @@ class Passes {
   void deliver() {
     for (std::size_t i = 0; i < records_.size(); ++i) {
       if (!(*parameters_)[i].is_trained) continue;
-      const torch::Device device = (*parameters_)[i].weight.device();
-      gradient_of(i) = averager_->is_used(i) ? part_of(i).to(device) : records_[i].pass.unused;
+      gradient_of(i) = averager_->is_used(i) ? mean_of(i) : records_[i].pass.unused;
       means_->note_delivered(i);
     }
     forget();
@@ -102,6 +115,7 @@ class Passes {
       Stamp waiting;  ///< It is of the gradient after the last arrival.
       bool is_sent = false;
       torch::Tensor unused;  ///< This gradient is put back if no rank uses the parameter.
+      torch::Tensor home;    ///< This gradient takes the mean, and stays `.grad()`.
     } pass;
   };
 
@@ -109,8 +123,25 @@ class Passes {
     return (*parameters_)[number].weight.mutable_grad();
   }
 
-  torch::Tensor part_of(std::size_t number) const {
-    return (*parameters_)[number].part_of(buffer_, averager_->offset(number));
+  /// As under DDP, a `.grad()` that the program shares gets the mean in place. It may be a view of
+  /// a flat tensor, through which the loop clears and clips. Without a pass, a tensor that the
+  /// program has only assigned stays unchanged.
+  void find_homes(bool is_pass) {
+    for (std::size_t i = 0; i < records_.size(); ++i) {
+      const torch::Tensor& gradient = gradient_of(i);
+      if (!gradient.defined() || gradient.layout() != torch::kStrided || gradient.requires_grad() ||
+          at::has_internal_overlap(gradient) == at::MemOverlap::Yes)
+        continue;
+      const bool is_shared = gradient.use_count() > 1 || gradient.storage().use_count() > 1;
+      const bool is_in_use = is_pass || records_[i].is_touched || gradient.is_view();
+      if (buffer_.holds(i, gradient) || (is_shared && is_in_use)) records_[i].pass.home = gradient;
+    }
+  }
+
+  torch::Tensor mean_of(std::size_t number) {
+    const torch::Tensor& home = records_[number].pass.home;
+    if (!home.defined()) return buffer_.part(number).to((*parameters_)[number].weight.device());
+    return buffer_.holds(number, home) ? home : home.copy_(buffer_.part(number));
   }
 
   void forget() {
@@ -139,7 +170,8 @@ class Passes {
     if (record.pass.arrived > 1) std::erase(arrivals_, number);
     arrivals_.push_back(number);
     // It waits in the buffer, so that autograd's memory is freed.
-    if (gradient.is_cpu()) gradient = store(number, gradient);
+    if (gradient.is_cpu() && !gradient.is_same(record.pass.home))
+      gradient = store(number, gradient);
     record.pass.waiting = Stamp(gradient);
   }
 
@@ -161,18 +193,20 @@ class Passes {
                 "backward(); later passes will wait for them");
   }
 
-  torch::Tensor store(std::size_t number, const torch::Tensor& gradient) const {
+  torch::Tensor store(std::size_t number, const torch::Tensor& gradient) {
     const torch::NoGradGuard no_grad;
     const Parameter& parameter = (*parameters_)[number];
     TORCH_CHECK(!gradient.defined() || gradient.scalar_type() == parameter.dtype, parameter.name,
                 " has a gradient in ", gradient.scalar_type(), " instead of ", parameter.dtype,
                 "; call set_grad_dtype before you make DataParallel");
-    torch::Tensor part = part_of(number);
+    if (buffer_.holds(number, gradient)) return gradient;
+    buffer_.vacate(number);
+    torch::Tensor part = buffer_.part(number);
     if (!gradient.defined()) {
       part.zero_();
     } else if (gradient.layout() != torch::kStrided) {
       part.copy_(gradient.to_dense());
-    } else if (gradient.data_ptr() != part.data_ptr()) {
+    } else {
       part.copy_(gradient);
     }
     return part;
@@ -183,15 +217,19 @@ class Passes {
     if (std::exchange(record.pass.is_sent, true)) return;
     const bool is_local = record.is_touched || means_->is_written(number);
     const torch::Tensor gradient = std::exchange(gradient_of(number), {});
-    if (gradient.defined() && !is_local) record.pass.unused = gradient.detach().clone();
-    store(number, gradient);
+    if (!gradient.is_same(record.pass.home)) record.pass.home = torch::Tensor();
+    if (gradient.defined() && !is_local) {
+      record.pass.unused = gradient;
+      buffer_.vacate(number);
+    }
+    note_write(store(number, gradient));  // The averager writes through a pointer.
     averager_->ready(number, gradient.defined() && is_local && has_samples_);
   }
 
   const std::vector<Parameter>* parameters_;
   GradientAverager* averager_;
   Means* means_;
-  torch::Tensor buffer_;
+  GradientBuffer buffer_;
   std::vector<Record> records_;
 
   /// Autograd has a thread for each device, so hooks may run at the same time.

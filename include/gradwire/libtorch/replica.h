@@ -10,7 +10,7 @@
 
 namespace gradwire::mpi::detail {
 
-/// The broadcasts, `resync`, `save` and `load` are collective.
+/// Its functions are collective.
 class Replica {
  public:
   /// The arguments must outlive it.
@@ -35,30 +35,23 @@ class Replica {
 
   void broadcast_buffers() { broadcast("broadcast_buffers", model_->buffers(), 0); }
 
-  /// Lets the buffers ride in the running step. Keep the result until that has ended, and then
-  /// pass it to `follow_buffers`.
-  std::vector<HostTensor> offer_buffers() {
-    std::vector<HostTensor> buffers = on_host(model_->buffers());
-    if (!buffers.empty()) averager_->note_buffers(pieces_of(buffers));
-    return buffers;
-  }
-
-  void follow_buffers(const std::vector<HostTensor>& buffers) const {
-    for (std::size_t i = 0; i < buffers.size(); ++i)
-      buffers[i].assign(averager_->buffer(2 * i), averager_->buffer(2 * i + 1));
-  }
-
-  /// Lets the averager take a sample of the weights, if the next step is to compare them.
-  void offer_weights() {
-    averager_->note_weights([&](std::size_t number, std::size_t first, std::size_t stride,
-                                std::span<double> values) {
-      const torch::Tensor weights = model_->parameters()[number].flat_weights();
+  /// Call it after an optimizer's step. Those of these weights that have turned out to differ
+  /// between the ranks become rank 0's.
+  void mend_weights(std::span<const std::size_t> numbers) {
+    const std::vector<Parameter>& parameters = model_->parameters();
+    const auto read = [&](std::size_t number, std::size_t first, std::size_t stride,
+                          std::span<double> values) {
+      const torch::Tensor weights = parameters[number].flat_weights();
       const torch::Tensor sample =
           weights.slice(0, static_cast<std::int64_t>(first), {}, static_cast<std::int64_t>(stride));
       torch::from_blob(values.data(), std::ssize(values), torch::kDouble)
           .copy_(sample.narrow(0, 0, std::ssize(values)));
       return dtype_of(weights.scalar_type());
-    });
+    };
+    NamedTensors strays;
+    for (const std::size_t number : averager_->compare_weights(read, numbers))
+      strays.emplace_back(parameters[number].name, parameters[number].weight);
+    if (!strays.empty()) broadcast("weights that differ", strays, 0);
   }
 
   /// Averages the weights, under a method that lets them drift.
@@ -142,19 +135,6 @@ class Replica {
     return {reinterpret_cast<const std::uint8_t*>(text.data()), text.size()};
   }
 
-  static std::vector<HostTensor> on_host(const NamedTensors& tensors) {
-    std::vector<HostTensor> found;
-    for (const auto& [name, tensor] : tensors) found.emplace_back(tensor);
-    return found;
-  }
-
-  static std::vector<Bytes> pieces_of(const std::vector<HostTensor>& tensors) {
-    std::vector<Bytes> pieces;
-    for (const HostTensor& tensor : tensors)
-      pieces.insert(pieces.end(), {tensor.form(), tensor.values()});
-    return pieces;
-  }
-
   /// It keeps LibTorch's backtrace out of the error that all ranks throw.
   void agree(std::string_view name, const std::function<std::string()>& work) {
     averager_->agree(name, [&] {
@@ -188,16 +168,21 @@ class Replica {
     const std::vector<Bytes> pieces = unpack_pieces(plan);
     std::vector<std::vector<std::uint8_t>> others(tensors.size());
     std::vector<FlatBuffer> parts;
+    std::vector<std::uint64_t> hashes;
     for (std::size_t i = 0; i < tensors.size(); ++i) {
       const bool fits = std::ranges::equal(tensors[i].form(), pieces[2 * i]);
       const Bytes size = pieces[2 * i + 1];
       if (!fits) others[i].resize(std::stoull(std::string(size.begin(), size.end())));
       parts.emplace_back(fits ? tensors[i].values() : std::span(others[i]));
+      if (rank_ != root) hashes.push_back(tensors[i].hash());
     }
     averager_->broadcast(name, parts, root);
     agree(name, [&] {
-      for (std::size_t i = 0; i < tensors.size() && rank_ != root; ++i)
-        tensors[i].assign(pieces[2 * i], parts[i].bytes());
+      for (std::size_t i = 0; i < hashes.size(); ++i) {
+        const bool fits = std::ranges::equal(tensors[i].form(), pieces[2 * i]);
+        if (!fits || tensors[i].hash() != hashes[i])
+          tensors[i].assign(pieces[2 * i], parts[i].bytes());
+      }
       return "";
     });
   }

@@ -1,4 +1,4 @@
-// Recognizes a gradient, and whether the program has written to it since.
+// Recognizes a tensor, such as a gradient, and whether the program has written to it since.
 #pragma once
 
 #include "gradwire/libtorch/parameter.h"
@@ -22,6 +22,11 @@ class Stamp {
 
   bool is_current(const torch::Tensor& gradient) const {
     return is_of(gradient) && gradient._version() == version_ && probe(gradient) == probe_;
+  }
+
+  /// Returns how often this very tensor has been written to in place.
+  std::int64_t writes_to(const torch::Tensor& tensor) const {
+    return is_of(tensor) ? tensor._version() - version_ : 0;
   }
 
  private:

@@ -1,6 +1,7 @@
 // GradientAverager of gradwire/averager.h.
 #include "gradwire/averager.h"
 
+#include "base/formatted.h"
 #include "mpi/averager/checkpoint_folder.h"
 #include "mpi/averager/other_calls.h"
 #include "mpi/averager/state.h"
@@ -145,6 +146,32 @@ void GradientAverager::note_weights(const WeightReader& read) {
   state_->check_between_steps("note_weights");
   const TrainingMethod& method = state_->method();
   if (!method.may_have_drifted()) state_->replicas().weights().take(read, method.steps());
+}
+
+std::vector<std::size_t> GradientAverager::compare_weights(const WeightReader& read,
+                                                           std::span<const std::size_t> among) {
+  const Membership& ranks = state_->ranks("compare_weights");
+  for (const std::size_t parameter : among) state_->layout().check_trained(parameter);
+  Replicas& replicas = state_->replicas();
+  replicas.tolerate_strays();
+  std::vector<std::size_t> strays;
+  if (replicas.has_strays())
+    strays = replicas.take_strays(among, [this](std::span<double> votes) { mean(votes); });
+  if (ranks.has_followers()) return {};
+  if (strays.empty()) {
+    note_weights(read);
+  } else {
+    replicas.weights().drop();  // It would show the difference that is about to be mended.
+  }
+  for (const std::size_t parameter : strays) {
+    state_->method().advice().warn(formatted(
+        "the weights of '{}' differ between the ranks after a step, so all ranks take those of "
+        "rank "
+        "0, now and whenever that happens again. An embedding with max_norm causes this, and so "
+        "does a change that only some ranks make",
+        state_->layout().parameters()[parameter].name));
+  }
+  return strays;
 }
 
 void GradientAverager::note_buffers(std::vector<std::span<const std::uint8_t>> buffers) {

@@ -61,6 +61,7 @@ std::vector<SeenGradient> get_left(ByteReader& in, const Layout& layout,
     gradient.norm = get_optional<double>(in);
     gradient.exists = gradient.norm.has_value();
     gradient.has_moved = get_flag(in);
+    gradient.is_probe = get_flag(in);
   }
   return gradients;
 }
@@ -119,6 +120,7 @@ void Journal::note_left(std::span<const SeenGradient> gradients) {
     out.varint(gradient.parameter);
     put_optional(out, gradient.norm);
     put_flag(out, gradient.has_moved);
+    put_flag(out, gradient.is_probe);
   }
 }
 

@@ -131,13 +131,7 @@ bool TrainingMethod::is_awaited(std::size_t parameter) const {
 }
 
 void TrainingMethod::note_left(std::span<const SeenGradient> gradients) {
-  if (!spec_.is_lossy) return;
-  journal_.note_left(reducer_.lossy()->observer().note_left(gradients));
-  // A few weights may move without an optimizer, as those of an embedding with a largest norm do.
-  std::ptrdiff_t balance = 0;
-  for (const SeenGradient& gradient : gradients)
-    if (optimizers_.is_changed(gradient.parameter)) balance += gradient.has_moved ? 1 : -1;
-  is_stopped_ |= optimizers_.are_unread() && balance > 0;
+  if (spec_.is_lossy) journal_.note_left(reducer_.lossy()->observer().note_left(gradients));
 }
 
 void TrainingMethod::note_applied(std::span<const SeenGradient> gradients) {
@@ -177,8 +171,7 @@ std::vector<std::string> TrainingMethod::take_warnings() {
 std::optional<Error> TrainingMethod::begin_step() {
   if (!spec_.is_lossy) return std::nullopt;
   LossyMeans& lossy = *reducer_.lossy();
-  const bool is_watched = lossy.observer().is_watching();
-  is_stopped_ |= optimizers_.are_unread() && !is_watched;
+  is_stopped_ |= optimizers_.are_unread() && !lossy.observer().is_watching();
   optimizers_.hand_over(lossy);
   lossy.begin_step(loss_scale_);
   if (lossy.state().step() == 0 && spec_.has_state && optimizers_.have_history()) {
@@ -190,11 +183,9 @@ std::optional<Error> TrainingMethod::begin_step() {
   if (!is_stopped_) return std::nullopt;
   return Error(
       ErrorKind::invalid_argument,
-      formatted("{} changes the momentum with which its means must be applied; {}",
-                spec_.text.substr(0, spec_.text.find('\n')),
-                is_watched ? "call DataParallel::step() in place of the optimizer's step()"
-                           : "apply each with the settings from sgd(i) or adam(i), or call "
-                             "discard() to skip a batch"));
+      formatted("{} changes the momentum with which its means must be applied; apply each with the "
+                "settings from sgd(i) or adam(i), or call discard() to skip a batch",
+                spec_.text.substr(0, spec_.text.find('\n'))));
 }
 
 std::optional<Error> TrainingMethod::end_step(const Step& step, std::span<std::uint8_t> buffer) {

@@ -76,7 +76,12 @@ std::vector<training::Sight> Observer::sights_of(std::span<const SeenGradient> g
     const std::optional<std::size_t> t = checked(gradient);
     if (!t || !is_awaited(gradient.parameter)) continue;
     const auto size = gradient.exists ? std::optional(size_of(*t, gradient)) : std::nullopt;
-    sights.push_back({.tensor = *t, .size = size, .has_moved = gradient.has_moved});
+    sights.push_back({
+        .tensor = *t,
+        .size = size,
+        .has_moved = gradient.has_moved,
+        .is_probe = gradient.is_probe,
+    });
   }
   return sights;
 }
@@ -88,12 +93,13 @@ std::vector<SeenGradient> Observer::note_left(std::span<const SeenGradient> grad
   std::map<std::size_t, ByteSpan> values;
   for (const SeenGradient& gradient : gradients) values[gradient.parameter] = gradient.values;
   std::vector<SeenGradient> awaited;
-  for (const auto& [t, size, has_moved] : sights) {
+  for (const auto& [t, size, has_moved, is_probe] : sights) {
     awaited.push_back({
         .parameter = (*parameters_)[t],
         .exists = size.has_value(),
         .norm = size,
         .has_moved = has_moved,
+        .is_probe = is_probe,
     });
     const ByteSpan own = values[(*parameters_)[t]];
     if (size.value_or(0) == 0) {

@@ -26,7 +26,6 @@ class Optimizers {
   /// These are empty for another kind of optimizer. `steps` counts the averager's earlier ones.
   std::optional<SgdSettings> sgd(std::size_t parameter);
   std::optional<AdamSettings> adam(std::size_t parameter, std::uint64_t steps);
-  bool is_changed(std::size_t parameter) const { return records_[parameter].is_changed; }
   /// Tells whether any settings are changed, and none of those has been read.
   bool are_unread() const noexcept { return are_unread_; }
   void mark_read() noexcept { are_unread_ = false; }

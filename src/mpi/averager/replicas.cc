@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <utility>
 
 #include "base/fail.h"
 
@@ -23,6 +24,19 @@ ByteSpan Replicas::buffer(std::size_t index) const {
          leaders_buffers_.size());
   }
   return leaders_buffers_[index];
+}
+
+std::vector<std::size_t> Replicas::take_strays(std::span<const std::size_t> among,
+                                               const std::function<void(std::span<double>)>& mean) {
+  std::vector<double> votes(strays_.begin(), strays_.end());
+  mean(votes);
+  std::vector<std::size_t> found;
+  for (const std::size_t parameter : among) {
+    if (std::exchange(votes.at(parameter), 0) > 0) found.push_back(parameter);
+    strays_[parameter] = false;
+  }
+  has_strays_ = std::ranges::any_of(votes, [](double vote) { return vote > 0; });
+  return found;
 }
 
 Bytes Replicas::pack(unsigned rank) const {
@@ -52,7 +66,11 @@ std::optional<std::string> Replicas::unpack(ByteSpan parcel) {
   const std::size_t theirs = has_buffers ? leaders_buffers_.size() : 0;
   if (buffers_ && buffers_->size() != theirs)
     return formatted("it has {} buffers, but rank {} has {}", buffers_->size(), leader, theirs);
-  return weights_.difference(in.rest(), leader);
+  for (const auto& [parameter, difference] : weights_.differences(in.rest(), leader)) {
+    if (!tolerates_strays_) return difference;
+    strays_[parameter] = true;
+  }
+  return std::nullopt;
 }
 
 std::optional<std::string> Replicas::option_difference(unsigned leader) const {

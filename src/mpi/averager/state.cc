@@ -169,6 +169,7 @@ void GradientAverager::State::finish(std::optional<std::string_view> failure) {
   stats_.original_bytes += plain_bytes_;
   order_ = step->next_order();
   is_used_ = step->is_used();
+  replicas_.set_has_strays(step->has_strays());
   needs_resync_ = method_->is_resync_due();
 }
 

@@ -14,6 +14,8 @@ namespace {
 /// The leader's checks reach 73 ranks in two trips, which a bucket takes anyway.
 constexpr unsigned kChecksFanOut = 8;
 constexpr std::size_t kChecksId = SIZE_MAX;
+/// This bit of the closing vote's first word lies above a lossy method's findings.
+constexpr std::uint64_t kStraysBit = std::uint64_t{1} << 63U;
 constexpr std::uint64_t kMostSamples = std::uint64_t{1} << 53U;
 /// No further bucket starts while the running ones have copies of this size.
 constexpr std::size_t kMostCopiedBytes = std::size_t{32} << 20U;
@@ -196,10 +198,13 @@ void Step::conclude(std::span<std::uint64_t> words) {
   if (difference && !ranks_->has_joined()) throw Error(ErrorKind::transport, *difference);
   if (LossyMeans* const lossy = reducer_->lossy())
     words[0] = std::uint64_t{lossy->findings()} << 1U;
+  if (replicas_->has_own_strays() && !ranks_->has_joined()) words[0] |= kStraysBit;
   for (std::size_t p = 0; p < is_used_here_.size(); ++p)
     words[1 + p / 64] |= std::uint64_t{is_used_here_[p]} << (p % 64);
   if (plan_.may_reorder && is_leader()) std::ranges::copy(completed_, &words[order_word()]);
 }
+
+bool Step::has_strays() const { return (state().closing[0] & kStraysBit) != 0; }
 
 std::vector<bool> Step::is_used() const {
   std::vector<bool> is_used(is_used_here_.size());

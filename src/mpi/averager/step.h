@@ -50,6 +50,8 @@ class Step final : public Transaction {
   /// Returns the OR of all ranks' LossyMeans::findings.
   std::uint32_t findings() const { return static_cast<std::uint32_t>(state().closing[0] >> 1U); }
   std::vector<std::size_t> next_order() const;
+  /// Tells whether any rank has weights that differ; see Replicas.
+  bool has_strays() const;
 
  private:
   std::string_view name() const override { return "training step"; }

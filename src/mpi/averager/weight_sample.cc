@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cfloat>
 #include <cmath>
+#include <utility>
 
 #include "base/formatted.h"
 #include "lossy/codec/elements.h"
@@ -28,8 +29,11 @@ double rounding_tolerance(DType dtype, std::uint64_t steps) {
 }  // namespace
 
 void WeightSample::take(const WeightReader& read, std::uint64_t steps) {
+  // A loop with several exchanges per optimizer step may never ask at a multiple of the interval.
+  const std::uint64_t period = steps / kStepsBetweenSamples;
+  const bool is_new = std::exchange(period_, period) != period;
+  if (!is_new && values_.empty() && steps % kStepsBetweenSamples != 0) return;
   drop();
-  if (steps % kStepsBetweenSamples != 0) return;
   const std::vector<ParameterInfo>& parameters = layout_->parameters();
   tensors_.resize(parameters.size());
   const std::size_t share =
@@ -41,7 +45,7 @@ void WeightSample::take(const WeightReader& read, std::uint64_t steps) {
     Tensor& tensor = tensors_[p];
     tensor.count = std::min(share, elements);
     tensor.stride = elements / tensor.count;
-    tensor.first = steps / kStepsBetweenSamples % (elements - (tensor.count - 1) * tensor.stride);
+    tensor.first = period % (elements - (tensor.count - 1) * tensor.stride);
     std::vector<double> own(tensor.count);
     tensor.tolerance = rounding_tolerance(read(p, tensor.first, tensor.stride, own), steps);
     for (const double value : own) {
@@ -52,8 +56,9 @@ void WeightSample::take(const WeightReader& read, std::uint64_t steps) {
   values_ = std::move(values);
 }
 
-std::optional<std::string> WeightSample::difference(ByteSpan theirs, unsigned rank) const {
-  if (values_.empty() || theirs.size() != bytes().size()) return std::nullopt;
+std::map<std::size_t, std::string> WeightSample::differences(ByteSpan theirs, unsigned rank) const {
+  std::map<std::size_t, std::string> found;
+  if (values_.empty() || theirs.size() != bytes().size()) return found;
   // A tensor that starts at zero gets its errors from updates of the others' size.
   const double least_scale = 0.01 * std::ranges::max(tensors_, {}, &Tensor::largest).largest;
   std::size_t at = 0;
@@ -64,13 +69,14 @@ std::optional<std::string> WeightSample::difference(ByteSpan theirs, unsigned ra
       const float own = values_[at];
       const auto other = load<float>(&theirs[at * sizeof(float)]);
       if (std::abs(own - other) <= allowed || (std::isnan(own) && std::isnan(other))) continue;
-      return formatted(
+      if (found.contains(p)) continue;
+      found[p] = formatted(
           "the weights of '{}' differ: element {} is {} here, but {} on rank {}. All ranks must "
           "start from the same weights, and change them alike",
           layout_->parameters()[p].name, tensor.first + (i * tensor.stride), own, other, rank);
     }
   }
-  return std::nullopt;
+  return found;
 }
 
 WeightReader flat_weight_reader(const Layout& layout, std::span<std::uint8_t> weights) {

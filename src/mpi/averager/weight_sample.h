@@ -1,6 +1,8 @@
 // A few weights of each trained tensor, by which the ranks notice that their replicas differ.
 #pragma once
 
+#include <map>
+
 #include "base/bytes.h"
 #include "mpi/averager/layout.h"
 
@@ -11,13 +13,15 @@ class WeightSample {
   /// The layout must outlive it.
   explicit WeightSample(const Layout& layout) : layout_(&layout) {}
 
-  /// Takes a sample if one is due after so many steps. Each time, it takes other elements.
+  /// Takes a sample if one is due after so many steps, or renews one that no step has compared.
+  /// Each time, it takes other elements.
   void take(const WeightReader& read, std::uint64_t steps);
   void drop() noexcept { values_.clear(); }
   /// They are empty if no sample has been taken.
   ByteSpan bytes() const noexcept { return bytes_of(values_); }
-  /// Compares it with the `bytes` of that rank, and describes a difference beyond rounding.
-  std::optional<std::string> difference(ByteSpan theirs, unsigned rank) const;
+  /// Compares it with the `bytes` of that rank. Returns the parameters that differ beyond rounding,
+  /// each with a description.
+  std::map<std::size_t, std::string> differences(ByteSpan theirs, unsigned rank) const;
 
  private:
   struct Tensor {
@@ -30,6 +34,7 @@ class WeightSample {
   const Layout* layout_;
   std::vector<Tensor> tensors_;  ///< These are by parameter.
   std::vector<float> values_;
+  std::optional<std::uint64_t> period_;  ///< The last sample is of this series of steps.
 };
 
 /// Returns a reader of weights that are laid out like the gradients. Both must outlive it.
