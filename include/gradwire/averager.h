@@ -214,6 +214,14 @@ class GradientAverager {
   /// coded its first bucket. That bucket counts the rank as a gradient of zeros, once.
   [[nodiscard]] std::optional<int> join(FlatBuffer gradients);
 
+  struct Joiner {
+    GradientAverager* averager;
+    FlatBuffer gradients;
+  };
+  /// Collective. The same for all averagers that the loop uses in turn, such as the two of a GAN.
+  /// All ranks list them in one order. Their steps must not overlap while a rank has joined.
+  [[nodiscard]] static std::vector<std::optional<int>> join_all(const std::vector<Joiner>& joiners);
+
   // These keep the replicas equal. "Rank 0" is the first rank that has not joined.
 
   /// Collective. Gives all ranks the root's contents of these parts, such as the initial weights.

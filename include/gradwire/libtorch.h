@@ -109,15 +109,20 @@ class DataParallel {
   /// Every rank calls this when its data has ended, and waits in it for the others. If any has
   /// missed a step, all then have the weights, buffers and optimizers of one that has not, and no
   /// gradients.
-  void join() {
-    optimizers_.describe();
-    means_.look();
-    if (const std::optional<int> root = averager_.join(passes_.vacant_buffer())) {
-      replica_.broadcast(*root);
-      restart();
+  void join() { join_all({this}); }
+
+  /// The same for all objects that the loop uses in turn, as in `join_all({&critic, &generator})`.
+  static void join_all(const std::vector<DataParallel*>& objects) {
+    std::vector<GradientAverager::Joiner> joiners;
+    for (DataParallel* object : objects) {
+      if (object == nullptr) throw Error(ErrorKind::invalid_argument, "join_all: a null pointer");
+      object->optimizers_.describe();
+      object->means_.look();
+      joiners.push_back(
+          {.averager = &object->averager_, .gradients = object->passes_.vacant_buffer()});
     }
-    steps_ = 0;
-    show_warnings();
+    const std::vector<std::optional<int>> roots = GradientAverager::join_all(joiners);
+    for (std::size_t k = 0; k < objects.size(); ++k) objects[k]->end_join(roots[k]);
   }
 
   /// Gives all ranks the buffers of rank 0 between steps, and follows any that were registered
@@ -163,6 +168,15 @@ class DataParallel {
     int rank = 0;
     MPI_Comm_rank(comm, &rank);
     return rank;
+  }
+
+  void end_join(std::optional<int> root) {
+    if (root) {
+      replica_.broadcast(*root);
+      restart();
+    }
+    steps_ = 0;
+    show_warnings();
   }
 
   /// The model has been replaced, so nothing is left of the last steps.

@@ -629,6 +629,21 @@ TEST(Replicas, TrainAnEmbeddingWithALargestNormOnUnevenData) {
   }
 }
 
+TEST(Replicas, OfTwoObjectsEndUnevenDataInOneJoin) {
+  Job critic("dgc");
+  Job generator("hhuff");
+  for (int epoch = 0; epoch < 2; ++epoch) {
+    for (int step = 0; step < 1 + (epoch == 0 ? rank() : world() - 1 - rank()); ++step)
+      for (Job* job : {&critic, &generator}) job->train(step, step + 1);
+    DataParallel::join_all({&critic.parallel, &generator.parallel});
+    for (Job* job : {&critic, &generator}) {
+      job->train(9, 10);
+      EXPECT_TRUE(is_same_on_all_ranks(job->weights()));
+      EXPECT_EQ(job->parallel.stats().steps, (epoch + 1) * (world() + 1));
+    }
+  }
+}
+
 TEST(Replicas, NoticeABroadcastThatOneRankMakesAlone) {
   if (world() == 1) GTEST_SKIP();
   Job job("hhuff");

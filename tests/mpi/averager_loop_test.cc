@@ -221,6 +221,38 @@ TEST(AveragerLoop, StatesOfTwoRunsAreRefused) {
   }
 }
 
+TEST(AveragerLoop, OneJoinServesAveragersThatTakeTurns) {
+  const LabeledComm comm(std::to_string(world_rank() / 2));
+  GradientAverager critic(comm.get(), "lossless", two_bucket_model());
+  GradientAverager generator = with_momentum("topk(keep=1,values=f32)", small_model(), comm.get());
+  GradientAverager idle(comm.get(), "lossless", small_model());
+  const auto filled = [](const GradientAverager& averager, float value) {
+    return Values(averager.bytes() / sizeof(float), value);
+  };
+  std::array buffers{filled(critic, 0), filled(generator, 0), filled(idle, 0)};
+  const std::vector<GradientAverager::Joiner> all{
+      {.averager = &critic, .gradients = buffers[0]},
+      {.averager = &idle, .gradients = buffers[2]},
+      {.averager = &generator, .gradients = buffers[1]},
+  };
+  // The weights of the ranks are rounded to f32, which leaves a few times 2^-24 of each mean.
+  for (int epoch = 0; epoch < 2; ++epoch) {
+    for (unsigned step = 0; step < world_rank() + 1; ++step) {
+      for (const float value : {1.0F, 2.0F})
+        EXPECT_NEAR(averaged(critic, filled(critic, value)).back(), value, 1e-5);
+      Values values = filled(generator, 4);
+      generator.average(values, /*samples=*/1);
+      read_settings(generator);
+      EXPECT_NEAR(values.back(), 4, 1e-5);
+      EXPECT_EQ(generator.mean(3), 3);
+    }
+    const auto last = world_size() > 1 ? std::optional<int>(world_size() - 1) : std::nullopt;
+    EXPECT_THAT(GradientAverager::join_all(all), ::testing::ElementsAre(last, std::nullopt, last));
+  }
+  EXPECT_EQ(idle.mean(5), 5);
+  EXPECT_THROW((void)GradientAverager::join_all({all[0], all[0]}), Error);
+}
+
 TEST(AveragerLoop, SaysThatDoublesAreNotCompressed) {
   GradientAverager averager(MPI_COMM_WORLD, "topk",
                             {{.name = "w", .shape = {9, 9}, .dtype = DType::f64}});

@@ -114,7 +114,11 @@ void GradientAverager::mean(std::span<double> values, std::uint64_t samples) {
 }
 
 std::optional<int> GradientAverager::join(FlatBuffer gradients) {
-  return state_->join(gradients.bytes());
+  return join_all({{.averager = this, .gradients = gradients}}).front();
+}
+
+std::vector<std::optional<int>> GradientAverager::join_all(const std::vector<Joiner>& joiners) {
+  return State::join_all(joiners);
 }
 
 void GradientAverager::broadcast(std::string_view name, std::span<const FlatBuffer> parts,

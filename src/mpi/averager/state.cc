@@ -6,6 +6,7 @@
 #include <cstring>
 #include <numeric>
 #include <system_error>
+#include <thread>
 
 #include "base/fail.h"
 #include "mpi/averager/elements.h"
@@ -87,6 +88,8 @@ void GradientAverager::State::check_between_steps(const char* call) const {
 Membership& GradientAverager::State::ranks(const char* call) {
   check_between_steps(call);
   if (is_finalized()) fail(ErrorKind::invalid_argument, "{}: called after MPI_Finalize", call);
+  if (ranks_.is_listening())
+    fail(ErrorKind::transport, "{}: another averager has failed in join_all", call);
   return ranks_;
 }
 
@@ -244,23 +247,64 @@ void GradientAverager::State::load(const char* call, const SavedJob& job) {
 
 // --- joining -----------------------------------------------------------------------------------
 
-std::optional<int> GradientAverager::State::join(std::span<std::uint8_t> gradients) {
-  ranks("join");
-  bool has_followed = false;
+std::vector<std::optional<int>> GradientAverager::State::join_all(std::span<const Joiner> joiners) {
+  for (const Joiner& joiner : joiners) {
+    if (joiner.averager == nullptr ||
+        std::ranges::count(joiners, joiner.averager, &Joiner::averager) > 1)
+      fail(ErrorKind::invalid_argument, "join_all: an averager is null or is listed twice");
+    joiner.averager->state_->ranks("join");
+  }
+  std::vector<bool> has_followed(joiners.size());
+  std::vector<std::optional<int>> roots;
   try {
-    while (const std::optional<Membership::Briefing> briefing = ranks_.listen()) {
-      has_followed = true;
-      try {
-        follow(*briefing, gradients);
-      } catch (const Error& error) {
-        // The others go on with their next batch.
-        if (error.kind() == ErrorKind::transport) throw;
-      }
-    }
+    follow_all(joiners, has_followed);
+    for (const auto& [averager, gradients] : joiners)
+      roots.push_back(averager->state_->end_join(gradients.bytes(), has_followed[roots.size()]));
   } catch (...) {
-    ranks_.end_join();
+    for (const Joiner& joiner : joiners) joiner.averager->state_->ranks_.end_join();
     throw;
   }
+  return roots;
+}
+
+void GradientAverager::State::follow_all(std::span<const Joiner> joiners,
+                                         std::vector<bool>& has_followed) {
+  std::vector<std::size_t> open(joiners.size());
+  std::iota(open.begin(), open.end(), std::size_t{0});
+  const auto state_of = [&](std::size_t k) -> State& { return *joiners[k].averager->state_; };
+  for (const std::size_t k : open) state_of(k).ranks_.listen();
+  while (!open.empty()) {
+    const auto heard =
+        std::ranges::find_if(open, [&](std::size_t k) { return state_of(k).ranks_.has_heard(); });
+    if (heard == open.end()) {
+      bool has_moved = false;
+      for (const std::size_t k : open) has_moved |= state_of(k).ranks_.channel().poll();
+      if (!has_moved) std::this_thread::sleep_for(std::chrono::microseconds(20));
+    } else if (state_of(*heard).follow_next(joiners[*heard].gradients.bytes())) {
+      has_followed[*heard] = true;
+      for (const std::size_t k : open) state_of(k).ranks_.restart_timeout();
+    } else {
+      open.erase(heard);
+    }
+  }
+}
+
+/// Makes the call that this rank has heard of, and listens again. Returns false if all have joined.
+bool GradientAverager::State::follow_next(std::span<std::uint8_t> gradients) {
+  const std::optional<Membership::Briefing> briefing = ranks_.take_briefing();
+  if (!briefing) return false;
+  try {
+    follow(*briefing, gradients);
+  } catch (const Error& error) {
+    // The others go on with their next batch.
+    if (error.kind() == ErrorKind::transport) throw;
+  }
+  ranks_.listen();
+  return true;
+}
+
+std::optional<int> GradientAverager::State::end_join(std::span<std::uint8_t> gradients,
+                                                     bool has_followed) {
   const std::optional<unsigned> leader = ranks_.end_join();
   if (!leader) return std::nullopt;
   const int root = static_cast<int>(*leader);

@@ -33,7 +33,7 @@ class GradientAverager::State {
   void finish(std::optional<std::string_view> failure);
   void average(FlatBuffer gradients, std::optional<std::uint64_t> samples);
   void resync(std::span<std::uint8_t> weights);
-  std::optional<int> join(std::span<std::uint8_t> gradients);
+  static std::vector<std::optional<int>> join_all(std::span<const Joiner> joiners);
   /// `read` returns this rank's state.
   void load(const char* call, const std::function<LoadedState()>& read);
   void load(const char* call, const SavedJob& job);
@@ -48,6 +48,9 @@ class GradientAverager::State {
   void make_step(std::optional<std::uint64_t> samples);
   void run_to_end();
   void count(const ExchangeStats& sent);
+  static void follow_all(std::span<const Joiner> joiners, std::vector<bool>& has_followed);
+  bool follow_next(std::span<std::uint8_t> gradients);
+  std::optional<int> end_join(std::span<std::uint8_t> gradients, bool has_followed);
   void follow(const Membership::Briefing& briefing, std::span<std::uint8_t> gradients);
   void follow_step(ByteSpan details, std::span<std::uint8_t> gradients);
 

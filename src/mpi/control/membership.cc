@@ -4,13 +4,13 @@
 #include "mpi/control/comparison.h"
 
 namespace gradwire::mpi {
-namespace {
 
 /// Casts the opening ballot of the others' next transaction, and leaves the rest of that to this
 /// rank's own next one. If all ranks have joined, it is a whole transaction.
-class Listener final : public Transaction {
+class Membership::Listener final : public Transaction {
  public:
   const std::optional<std::string>& briefing() const noexcept { return briefing_; }
+  void note_activity() noexcept { has_activity_ = true; }
 
  private:
   std::string_view name() const override { return "join"; }
@@ -19,7 +19,7 @@ class Listener final : public Transaction {
   std::string describe() const override { return ""; }
 
   Progress progress(ChannelState& state) override {
-    const bool moved = open(state);
+    const bool moved = open(state) || std::exchange(has_activity_, false);
     if (!is_opened()) return moved ? Progress::some : Progress::none;
     if (has_ended() || !state.attendance.leader()) return Transaction::progress(state);
     if (!arrived_) arrived_ = context().streams.look_at_any(Tag::briefing);
@@ -30,9 +30,8 @@ class Listener final : public Transaction {
 
   std::optional<Arrived> arrived_;
   std::optional<std::string> briefing_;
+  bool has_activity_ = false;  ///< It counts as progress once.
 };
-
-}  // namespace
 
 Membership::Membership(MPI_Comm comm, std::size_t buffer_bytes)
     : channel_(Channel::open(comm, buffer_bytes)) {
@@ -90,12 +89,22 @@ std::vector<std::uint64_t> Membership::gather(
   return numbers;
 }
 
-std::optional<Membership::Briefing> Membership::listen() {
+void Membership::listen() {
   has_joined_ = true;
-  Listener listener;
-  listener.attend(Attendance::kWaits, nullptr);
-  channel_->run(listener);
-  const std::optional<std::string>& text = listener.briefing();
+  auto listener = std::make_shared<Listener>();
+  listener->attend(Attendance::kWaits, nullptr);
+  channel_->start(*listener);
+  listener_ = std::move(listener);
+}
+
+bool Membership::has_heard() const noexcept { return listener_->is_over(); }
+
+void Membership::restart_timeout() noexcept { listener_->note_activity(); }
+
+std::optional<Membership::Briefing> Membership::take_briefing() {
+  const std::shared_ptr<Listener> listener = std::exchange(listener_, nullptr);
+  if (const std::optional<Error>& error = listener->error()) throw Error(*error);
+  const std::optional<std::string>& text = listener->briefing();
   if (!text) return std::nullopt;
   ByteReader in(bytes_of(*text));
   const auto activity = static_cast<Activity>(in.u8("activity"));

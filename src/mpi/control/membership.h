@@ -49,9 +49,14 @@ class Membership {
   std::vector<std::uint64_t> gather(std::string_view name,
                                     const std::function<std::string(std::uint64_t& number)>& work);
 
-  /// Joins, and waits for the others' next call, which this rank must then make. It returns nothing
-  /// once all have joined.
-  std::optional<Briefing> listen();
+  /// Joins, and waits for the others' next call. Poll the channel until `has_heard`.
+  void listen();
+  bool is_listening() const noexcept { return listener_ != nullptr; }
+  bool has_heard() const noexcept;
+  /// Call it while this rank listens, if the others have been busy with another averager.
+  void restart_timeout() noexcept;
+  /// Returns that call, which this rank must then make. It returns nothing once all have joined.
+  std::optional<Briefing> take_briefing();
   /// Takes part in `agree`, or refuses a call that it cannot follow.
   void follow(const Briefing& briefing);
   /// Makes this rank active again. If some rank has only followed a call, it returns a rank that
@@ -62,6 +67,9 @@ class Membership {
   bool has_followers() const noexcept { return last_leader_.has_value(); }
 
  private:
+  class Listener;
+
+  std::shared_ptr<Listener> listener_;
   std::shared_ptr<Channel> channel_;
   std::shared_ptr<Bytes> briefing_;
   bool has_joined_ = false;
