@@ -548,7 +548,7 @@ TEST(Libtorch, SaysOnceThatItCannotOverlapWithoutThreads) {
   const Warnings warnings;
   DataParallel parallel(*net, optimizer, MPI_COMM_WORLD);
   for (int batch = 0; batch < 2; ++batch) take_step(*net, optimizer, parallel, batch);
-  warnings.expect_only("MPI_THREAD_SERIALIZED");
+  warnings.expect_only("MPI_THREAD_MULTIPLE");
 }
 
 /// These count the running calls of MPI_Iprobe, and those that have met another one.
