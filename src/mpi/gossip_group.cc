@@ -80,6 +80,8 @@ class GossipRound final : public Task {
   std::optional<Arrived> failure_;
 };
 
+}  // namespace
+
 /// Tells the neighbors that no round follows, and drops their messages until they say the same.
 /// After a failure, messages may be left on any rank, so the channel is then never freed.
 class GossipFarewell final : public Task {
@@ -108,8 +110,6 @@ class GossipFarewell final : public Task {
   std::vector<unsigned> staying_;
   bool has_told_ = false;
 };
-
-}  // namespace
 
 class GossipGroup::State {
  public:
