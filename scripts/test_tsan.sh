@@ -1,14 +1,18 @@
 #!/usr/bin/env bash
-# scripts/test_tsan.sh [cmake arguments] runs the tests of the transport, of the NCCL plugin and of
-# MPI's GradientAverager under ThreadSanitizer.
+# scripts/test_tsan.sh transport|mpi [cmake arguments] runs tests under ThreadSanitizer: those of the
+# transport and the NCCL plugin, or those of MPI's algorithms and GradientAverager.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-scripts/build.sh release gradwire_tsan_tests "$@"
+part=$1
+shift
 # ThreadSanitizer cannot start under the wide address randomization of recent kernels.
 unrandomized=(setarch --addr-no-randomize)
 "${unrandomized[@]}" true 2>/dev/null || unrandomized=()
-TSAN_OPTIONS=halt_on_error=1 "${unrandomized[@]}" build/release/tests/gradwire_tsan_tests \
-  --gtest_brief=1
+if [ "$part" = transport ]; then
+  scripts/build.sh release gradwire_tsan_tests "$@"
+  TSAN_OPTIONS=halt_on_error=1 exec "${unrandomized[@]}" build/release/tests/gradwire_tsan_tests \
+    --gtest_brief=1
+fi
 
 [ -e build/release/libgradwire_mpi.a ] || exit 0
 scripts/build.sh release mpi_tsan_test "$@"

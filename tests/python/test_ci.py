@@ -39,13 +39,13 @@ esac
 PROGRAMS = [
     *("bin/make", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
-    *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda")),
+    *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda", "tsan")),
 ]
 ALWAYS = {"packages", "setup", "build", "test-build", "extras", "test", "lint", "docs"}
-CPP = {"asan-build", "asan", "tsan", "mpich", "slow-cpp", "simulator", "hardware"}
+CPP = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich", "slow-cpp", "simulator", "hardware"}
 ALONE = ["realtime", "nccl-realtime", "cuda-realtime"]
 MPI = {"mpi", "mpi-pages", "cuda-mpi"}
-FROM_SOURCES = {"asan-build", "asan", "tsan", "mpich"}
+FROM_SOURCES = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich"}
 WITH_INPUTS = CPP | MPI | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
 EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "cuda-old", "versions", "last-release"}
@@ -143,9 +143,9 @@ def test_a_change_to_the_product_reruns_every_stage_that_can_run_it(checkout):
 def test_a_change_to_mpi_or_libtorch_reruns_only_their_stages(checkout):
     ci(checkout)
     for name, readers in {
-        "src/mpi/transport/a.cc": MPI | {"tsan", "mpich"},
-        "include/gradwire/averager.h": MPI | {"tsan", "mpich"},
-        "tests/mpi/a_test.cc": {"mpi", "tsan", "mpich"},
+        "src/mpi/transport/a.cc": MPI | {"mpi-tsan", "mpich"},
+        "include/gradwire/averager.h": MPI | {"mpi-tsan", "mpich"},
+        "tests/mpi/a_test.cc": {"mpi", "mpi-tsan", "mpich"},
         "include/gradwire/libtorch/a.h": MPI,
         "tests/libtorch/a.cc": MPI,
         "tests/python/test_mpi_jobs.py": MPI,
