@@ -46,18 +46,18 @@ Bytes Replicas::pack(unsigned rank) const {
     entry.u64(std::bit_cast<std::uint64_t>(value));
     entry.bytes(bytes_of(name));
   }
-  Bytes parcel;
-  ByteWriter out(parcel);
+  Bytes message;
+  ByteWriter out(message);
   out.varint(rank);
   leaders_options_.write_changes(std::vector<ByteSpan>(options.begin(), options.end()), out);
   out.u8(buffers_ ? 1 : 0);
   if (buffers_) leaders_buffers_.write_changes(*buffers_, out);
   out.bytes(weights_.bytes());
-  return parcel;
+  return message;
 }
 
-std::optional<std::string> Replicas::unpack(ByteSpan parcel) {
-  ByteReader in(parcel);
+std::optional<std::string> Replicas::unpack(ByteSpan message) {
+  ByteReader in(message);
   const auto leader = static_cast<unsigned>(in.count("leader", UINT32_MAX));
   leaders_options_.read_changes(in);
   const bool has_buffers = in.u8("buffers") != 0;

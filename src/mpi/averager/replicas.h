@@ -1,6 +1,6 @@
-// Keeps the ranks' replicas equal. Beside the last bucket of each step, the leading rank sends a
-// parcel with the options and buffers that have changed, and at times a sample of its weights. Each
-// rank compares that with its own, and its finding rides in the bucket's vote.
+// Keeps the ranks' replicas equal. In each step, the leading rank broadcasts a message with the
+// options and buffers that have changed, and at times a sample of its weights. Each rank compares
+// that with its own, and reports a difference in the step's closing vote.
 #pragma once
 
 #include <algorithm>
@@ -32,10 +32,10 @@ class Replicas {
   std::vector<std::size_t> take_strays(std::span<const std::size_t> among,
                                        const std::function<void(std::span<double>)>& mean);
 
-  /// Returns the parcel of the leading rank.
+  /// Returns the message of the leading rank.
   Bytes pack(unsigned rank) const;
   /// Takes that on every rank, and describes how this rank differs from it, if it does.
-  std::optional<std::string> unpack(ByteSpan parcel);
+  std::optional<std::string> unpack(ByteSpan message);
   void end_step(bool has_succeeded) noexcept;
 
  private:
