@@ -35,7 +35,7 @@ class DataParallel {
   ///
   /// With several modules, names begin with "0.", "1." and so on. Tensors outside the modules are
   /// called "tensor0", "tensor1" and so on.
-  DataParallel(const std::vector<Part>& parts, MPI_Comm comm, std::string_view spec = "lossless")
+  DataParallel(const std::vector<Part>& parts, MPI_Comm comm, std::string_view spec = "auto")
       : model_(parts),
         averager_(comm, spec, model_.describe()),
         replica_(model_, averager_, rank_in(comm)),
@@ -48,7 +48,7 @@ class DataParallel {
   }
 
   DataParallel(torch::nn::Module& model, torch::optim::Optimizer& optimizer, MPI_Comm comm,
-               std::string_view spec = "lossless")
+               std::string_view spec = "auto")
       : DataParallel({model, optimizer}, comm, spec) {}
 
   ~DataParallel() = default;

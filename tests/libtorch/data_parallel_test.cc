@@ -280,6 +280,31 @@ TEST(Libtorch, ExchangesNothingMoreForClippingOrAutogradGrad) {
   EXPECT_EQ(parallel.stats().steps, 1);
 }
 
+TEST(Libtorch, AddsGradientsInSharedMemoryByDefault) {
+  if (world() == 1) GTEST_SKIP();
+  nn::Linear layer(512, 512);
+  torch::optim::SGD optimizer(layer->parameters(), 0.1);
+  {
+    DataParallel parallel(*layer, optimizer, MPI_COMM_WORLD);
+    parallel.backward(layer->weight.sum());
+    EXPECT_EQ(parallel.stats().algorithm, gradwire::mpi::Algorithm::shared_memory);
+  }
+  // The gradient outlives the object.
+  EXPECT_TRUE(layer->weight.grad().equal(torch::ones({512, 512})));
+  const auto address = std::bit_cast<std::uintptr_t>(layer->weight.grad().data_ptr());
+  std::ifstream maps("/proc/self/maps");
+  std::string permissions;
+  for (std::string line; permissions.empty() && std::getline(maps, line);) {
+    std::istringstream fields(line);
+    std::uintptr_t begin = 0;
+    std::uintptr_t end = 0;
+    char dash = 0;
+    fields >> std::hex >> begin >> dash >> end;
+    if (begin <= address && address < end) fields >> permissions;
+  }
+  EXPECT_EQ(permissions, "rw-s");
+}
+
 TEST(Libtorch, StopsIfOnlyOneRankHasAFurtherPlainPass) {
   if (world() == 1) GTEST_SKIP();
   const auto net = Net::make();

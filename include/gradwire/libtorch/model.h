@@ -150,13 +150,25 @@ class Model {
   }
 
   torch::Tensor allocate(std::size_t bytes) const {
-    const bool is_on_gpu =
-        std::ranges::any_of(parameters_, [](const Parameter& p) { return p.weight.is_cuda(); });
     return torch::empty(static_cast<std::int64_t>(bytes),
-                        torch::dtype(torch::kByte).pinned_memory(is_on_gpu));
+                        torch::dtype(torch::kByte).pinned_memory(is_on_gpu()));
+  }
+
+  /// Returns memory for the gradients, in which the ranks of a node can add them in place. Copies
+  /// from a GPU need pinned memory instead.
+  torch::Tensor allocate_gradients(GradientAverager& averager) const {
+    if (is_on_gpu()) return allocate(averager.bytes());
+    const SharedBuffer<std::uint8_t> shared = averager.shared_buffer<std::uint8_t>();
+    // The deleter owns the memory, because a `.grad()` may outlive the averager.
+    return torch::from_blob(
+        shared.data(), std::ssize(shared), [shared](void* /*data*/) {}, torch::dtype(torch::kByte));
   }
 
  private:
+  bool is_on_gpu() const {
+    return std::ranges::any_of(parameters_, [](const Parameter& p) { return p.weight.is_cuda(); });
+  }
+
   void add(std::string name, const torch::Tensor& weight) {
     if (weight.defined() &&
         numbers_.emplace(weight.unsafeGetTensorImpl(), parameters_.size()).second)

@@ -26,7 +26,7 @@ class Passes {
       : parameters_(&model.parameters()),
         averager_(&averager),
         means_(&means),
-        buffer_(model.parameters(), averager, model.allocate(averager.bytes())),
+        buffer_(model.parameters(), averager, model.allocate_gradients(averager)),
         records_(parameters_->size()) {
     renew_hooks();
   }
