@@ -1,6 +1,6 @@
 // Data-parallel training of a LibTorch model over MPI:
 //
-//   gradwire::mpi::DataParallel parallel(*model, optimizer, MPI_COMM_WORLD, "hhuff");
+//   gradwire::mpi::DataParallel parallel(*model, optimizer, MPI_COMM_WORLD);
 //   parallel.backward(loss);  // instead of loss.backward()
 //   parallel.step();          // instead of optimizer.step()
 //

@@ -415,7 +415,7 @@ TEST(Tensors, OfSeveralModulesAreNamedByPosition) {
   const Tensor log_std = weight_of({32});
   optim::Adam adam(encoder->parameters());
   optim::SGD sgd({weight, log_std}, 0.1);
-  DataParallel parallel({encoder, script, log_std, adam, sgd}, MPI_COMM_WORLD, "hhuff");
+  DataParallel parallel({encoder, script, log_std, adam, sgd}, MPI_COMM_WORLD);
   const Tensors weights{encoder->weight, weight, log_std};
   const Tensor first = flat(weights);
   const Tensor x = share_of(whole_batch(0));
