@@ -281,11 +281,17 @@ TEST(Libtorch, ExchangesNothingMoreForClippingOrAutogradGrad) {
 }
 
 TEST(Libtorch, AddsGradientsInSharedMemoryByDefault) {
-  if (world() == 1) GTEST_SKIP();
+  const char* const label = std::getenv("GRADWIRE_NODE");  // NOLINT(concurrency-mt-unsafe)
+  MPI_Comm node = MPI_COMM_NULL;
+  MPI_Comm_split(MPI_COMM_WORLD, label == nullptr ? 0 : std::stoi(label), 0, &node);
+  const auto free_node = c10::make_scope_exit([&] { MPI_Comm_free(&node); });
+  int ranks = 0;
+  MPI_Comm_size(node, &ranks);
+  if (ranks == 1) GTEST_SKIP();
   nn::Linear layer(512, 512);
   torch::optim::SGD optimizer(layer->parameters(), 0.1);
   {
-    DataParallel parallel(*layer, optimizer, MPI_COMM_WORLD);
+    DataParallel parallel(*layer, optimizer, node);
     parallel.backward(layer->weight.sum());
     EXPECT_EQ(parallel.stats().algorithm, gradwire::mpi::Algorithm::shared_memory);
   }
