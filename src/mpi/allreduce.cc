@@ -58,7 +58,9 @@ Request& Request::operator=(Request&&) noexcept = default;
 bool Request::test() {
   if (!state_) return true;
   if (!state_->call->is_over()) state_->channel->poll();
-  if (!state_->call->is_over()) return false;
+  const bool is_over = state_->call->is_over();
+  stats();  // The caller may hold a reference to them.
+  if (!is_over) return false;
   if (state_->call->error()) throw Error(*state_->call->error());
   return true;
 }

@@ -198,6 +198,18 @@ TEST(Algorithms, LeaveNothingBehindWhenUncodedCallsDifferOrFail) {
   }
 }
 
+TEST(Algorithms, KeepAReferenceToARequestsStatsCurrent) {
+  if (world_size() == 1) GTEST_SKIP();
+  std::vector<float> values(50000, 1);
+  auto request =
+      gradwire::mpi::iallreduce(MPI_IN_PLACE, values.data(), std::ssize(values), MPI_FLOAT, MPI_SUM,
+                                MPI_COMM_WORLD, {.compress = {.level = 2}});
+  const auto& held = request.stats();
+  request.wait();
+  EXPECT_EQ(held.algorithm, Algorithm::coded);
+  EXPECT_GT(held.to_owners.sent(), 0);
+}
+
 TEST(Algorithms, FollowTheSpecAndTheNodes) {
   if (world_size() == 1) GTEST_SKIP();
   const auto algorithm_of = [](unsigned label, const char* spec) {
