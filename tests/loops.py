@@ -31,9 +31,9 @@ import gradwire.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from old_pytorch import fully_shard
 from ranks import Failure, run_ranks
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 WORLD, WIDTH, RATE = 4, 64, 0.125

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
-from old_pytorch import bucket_cap
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from training_loop import take_steps
@@ -63,8 +62,6 @@ def batch(rank: int, step: int, dtype: Any = torch.float32) -> Any:
 
 def loss_of(model: Any, rank: int, step: int) -> Any:
     x, y = batch(rank, step, next(model.parameters()).dtype)
-    if y.dtype == torch.bfloat16:  # for which PyTorch 2.2 has no mse_loss
-        return (model(x) - y).square().mean()
     return nn.functional.mse_loss(model(x), y)
 
 
@@ -73,8 +70,7 @@ def sgd(model: Any, *, plain: bool) -> Any:
 
 
 def wrapped(bucket_mb: float = 0.01, dtype: Any = torch.float32, **options: Any) -> Any:
-    cap = bucket_cap(bucket_mb)
-    return DistributedDataParallel(make_module(dtype), bucket_cap_mb=cap, **options)
+    return DistributedDataParallel(make_module(dtype), bucket_cap_mb=bucket_mb, **options)
 
 
 def train(

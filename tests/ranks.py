@@ -15,7 +15,6 @@ import socket
 import sys
 import time
 import traceback
-import unittest
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -94,8 +93,6 @@ def successes(results: list[Any]) -> list[Any]:
     """Return the results, or fail with the first rank's exception."""
     for rank, result in enumerate(results):
         if isinstance(result, Failure):
-            if result.kind == "ArgumentError" and " needs PyTorch 2." in result.message:
-                raise unittest.SkipTest(result.message)  # under scripts/test_versions.sh
             raise AssertionError(
                 f"rank {rank}: {result.kind}: {result.message}\n{result.trace}"
             ) from None

@@ -5,8 +5,8 @@ import math
 import torch
 import torch.distributed as dist
 from gradwire.torch import attach
-from old_pytorch import fully_shard
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 ADAM = (torch.optim.AdamW, {"lr": 0.01})

@@ -12,7 +12,6 @@ from compatibility import moves, scenarios
 from compatibility.releases import RELEASES, REPEATED, checkpoints_since, since
 from gradwire._core import LossyArray
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states, merge_states
-from gradwire.torch._compat import has_version
 from gradwire.torch._session.padded import unpadded
 from ranks import run_ranks, successes
 
@@ -21,10 +20,6 @@ WITH_STATS = ("hooks", "projected", "warm_starts", "bound", "nodes", "shared_nod
 
 def load(files, name, rank):
     return torch.load(files / f"{name}-{rank}.pt", weights_only=True)
-
-
-def needs_torch(version):
-    return pytest.mark.skipif(not has_version(version), reason=f"needs PyTorch {version}")
 
 
 def same_bits(found, expected):
@@ -103,8 +98,8 @@ def test_lgc_finishes_the_training_of_the_release(files, release):
         ("diloco", 2),
         ("overlapped_diloco", 2),
         ("gossip", 4),
-        pytest.param("fsdp", 2, marks=needs_torch("2.9")),
-        pytest.param("pipeline", 4, marks=needs_torch("2.13")),
+        ("fsdp", 2),
+        ("pipeline", 4),
     ],
 )
 def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, world):
@@ -119,7 +114,7 @@ def test_other_checkpoints_resume_with_the_results_of_the_release(files, name, w
         ("bound", 2),
         ("shared_nodes", 4),
         ("bf16_gossip", 4),
-        pytest.param("hsdp", 4, marks=needs_torch("2.9")),
+        ("hsdp", 4),
     ],
 )
 def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, name, world):
@@ -128,7 +123,6 @@ def test_checkpoints_new_in_0_3_resume_with_the_results_of_the_release(files, na
 
 @pytest.mark.slow
 @checkpoints_since("0.6.0")
-@needs_torch("2.9")
 @pytest.mark.parametrize(
     ("name", "world"),
     [("fsdp_sgd", 2), ("fsdp_adamw", 2), ("fsdp_sgd_by_node", 4), ("fsdp_adamw_by_node", 4)],
@@ -139,9 +133,7 @@ def test_error_feedback_without_replicas_resumes_as_in_the_release(files, name, 
 
 @pytest.mark.slow
 @checkpoints_since("0.7.0")
-@pytest.mark.parametrize(
-    ("name", "world"), [("stacks", 2), pytest.param("sliced", 4, marks=needs_torch("2.9"))]
-)
+@pytest.mark.parametrize(("name", "world"), [("stacks", 2), ("sliced", 4)])
 def test_stacks_and_slices_resume_as_in_the_release(files, name, world):
     assert successes(run_ranks(resume, world, files, name)) == [[]] * world
 
@@ -164,7 +156,6 @@ def test_states_without_momentum_resume_as_in_the_release(files):
 
 @pytest.mark.slow
 @checkpoints_since("0.8.0")
-@needs_torch("2.9")
 @pytest.mark.parametrize("name", ["bound_adamw", "fsdp_adamw"])
 def test_slots_of_bytes_resume_from_distributed_checkpoints(files, name):
     parts = (files / f"{name}-dcp").glob("*.distcp")
@@ -198,7 +189,6 @@ def resume_moved(rank, world, files, release, results=moves.results, recording="
 
 @pytest.mark.slow
 @since("0.3.0")
-@needs_torch("2.9")
 @pytest.mark.parametrize("world", [2, 4])
 @pytest.mark.exhaustive(except_for=on_each_release("0.3.0"))
 def test_residuals_move_to_other_nodes_and_meshes_as_in_the_release(files, release, world):
@@ -207,7 +197,6 @@ def test_residuals_move_to_other_nodes_and_meshes_as_in_the_release(files, relea
 
 @pytest.mark.slow
 @since("0.6.0")
-@needs_torch("2.9")
 @pytest.mark.parametrize("world", [2, 4])
 @pytest.mark.exhaustive(except_for=on_each_release("0.6.0"))
 def test_residuals_without_replicas_move_to_other_nodes_as_in_the_release(files, release, world):
@@ -256,7 +245,6 @@ def resume_folders(rank, world, files):
 
 @pytest.mark.slow
 @checkpoints_since("0.2.0")
-@needs_torch("2.9")
 def test_hooks_resume_from_distributed_checkpoints_and_those_of_frameworks(files):
     successes(run_ranks(resume_folders, 2, files))
 

@@ -3,7 +3,6 @@
 import pytest
 import torch
 from compatibility.releases import RELEASES, REPEATED, unpack
-from gradwire.torch._compat import has_version
 from gradwire.torch._session.slots import entry_in
 
 #: These match what the tests under `checkpoints_since` read, including the expected results.
@@ -43,7 +42,6 @@ def checkpoints_of(release, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not has_version("2.9"), reason="needs PyTorch 2.9")
 def test_the_next_release_repeats_the_checkpoints_that_the_slow_tier_leaves_out(tmp_path):
     successors = {release: RELEASES[RELEASES.index(release) + 1] for release in REPEATED}
     found = {

@@ -28,6 +28,6 @@ def timeouts_of_the_nodes_group(rank, world):
 
 
 def test_it_has_the_ranks_device_and_follows_the_jobs_timeout():
-    kind = "ProcessGroupNCCL" if torch.__version__ < "2.15" else "ProcessGroupNCCL2"
+    kind = "ProcessGroupNCCL2"
     expected = [(kind, timedelta(seconds=GROUP_TIMEOUT_S)), (kind, timedelta(hours=2))]
     assert run(timeouts_of_the_nodes_group, 4) == [expected] * 4

@@ -106,8 +106,6 @@ def test_views_of_at_most_one_element(tmp_path, shape):
     ],
 )
 def test_any_dtype(tmp_path, name):
-    if not hasattr(torch, name):
-        pytest.skip("not in this PyTorch")
     old, new = (weights(step).view(getattr(torch, name)) for step in (0, 1))
     check_entry_points(old, new, lambda x: x.view(torch.uint8).clone().view(x.dtype), tmp_path)
     assert gradwire.dtypes.torch_name(gradwire.dtypes.parse_dtype(f"torch.{name}")) == name

@@ -103,7 +103,7 @@ def _parser() -> argparse.ArgumentParser:
         choices=DTYPES,
         required=True,
         help="of the gradients. autocast: float32 gradients of a bf16 computation, as under DDP's "
-        "autocast, torchtitan, Megatron and FSDP2's bf16 policy since PyTorch 2.15. DeepSpeed, and "
+        "autocast, torchtitan, Megatron and FSDP2's bf16 policy. DeepSpeed, and "
         "FSDP under Accelerate, the Trainer or Lightning, reduce in bf16 or fp16. "
         "autocast_fp16: the same for an fp16 computation",
     )
@@ -136,7 +136,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _own_device(kind: str | None) -> torch.device:
-    if kind is None and hasattr(torch, "accelerator") and torch.accelerator.is_available():
+    if kind is None and torch.accelerator.is_available():
         kind = torch.accelerator.current_accelerator().type
     device = torch.device(kind or ("cuda" if torch.cuda.is_available() else "cpu"))
     if device.type in ("cpu", "mps"):  # no backend takes tensors of the second
@@ -165,7 +165,7 @@ def _start_group(args: argparse.Namespace, device: torch.device) -> None:
     # PyTorch's Gloo would listen at the host name's address, which may be a loopback address.
     given = os.environ.get("GLOO_SOCKET_IFNAME", "")
     os.environ["GLOO_SOCKET_IFNAME"] = peers.interface.interface
-    can_bind = device.type != "cpu" and backend != "gloo" and torch.__version__ >= "2.7"
+    can_bind = device.type != "cpu" and backend != "gloo"
     options = {"timeout": timeout, **({"device_id": device} if can_bind else {})}
     dist.init_process_group(backend, store=store, rank=rank, world_size=world, **options)
     os.environ["GLOO_SOCKET_IFNAME"] = given

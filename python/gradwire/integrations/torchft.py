@@ -46,7 +46,7 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
         connections: int | None = None,
     ) -> None:
         super().__init__(timeout=seconds_to_timeout(timeout) or _TIMEOUT)
-        self._create = group_factory("ProcessGroupGradwire", spec, min_bytes, threads, connections)
+        self._create = group_factory(spec, min_bytes, threads, connections)
         self._counters = Counters()
         self._error: Exception | None = None
 

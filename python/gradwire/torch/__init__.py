@@ -3,14 +3,22 @@
     model = DistributedDataParallel(module)
     gradwire.torch.attach(model, "lossless")
 
-Import it as ``import gradwire.torch``; it needs PyTorch (the extra ``torch``). Most scripts need
-only ``attach``, and ``stats`` to see what was sent.
+Import it as ``import gradwire.torch``; it needs PyTorch 2.15 or later (the extra ``torch``). Most
+scripts need only ``attach``, and ``stats`` to see what was sent.
 """
 
 try:
+    import torch as _torch
     import torch.distributed as _distributed
 except ImportError as error:
     raise ImportError("gradwire.torch needs PyTorch: pip install torch") from error
+
+# Only the first two numbers count, so that nightly builds such as 2.15.0a0 pass.
+if [int(number) for number in _torch.__version__.split(".")[:2]] < [2, 15]:
+    raise ImportError(
+        f"gradwire.torch needs PyTorch 2.15 or later, found {_torch.__version__}: "
+        "pip install --upgrade torch"
+    )
 
 if not _distributed.is_available():
     raise ImportError("gradwire.torch needs a PyTorch that is built with torch.distributed")

@@ -19,7 +19,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def has_version(needed: str) -> bool:
-    """Tell whether PyTorch is at least version ``needed``, such as "2.9"."""
+    """Tell whether PyTorch is at least version ``needed``, such as "2.16"."""
 
     def release(version: str) -> list[int]:
         return [int(number) for number in version.split(".")[:2]]
@@ -29,11 +29,6 @@ def has_version(needed: str) -> bool:
 
 def is_newer_than_tested() -> bool:
     return has_version("2.17")
-
-
-def require_version(needed: str, feature: str) -> None:
-    if not has_version(needed):
-        raise ArgumentError(f"{feature} needs PyTorch {needed} or later, found {torch.__version__}")
 
 
 def require_members(owner: object, names: str, feature: str) -> None:
@@ -72,13 +67,12 @@ def store_host(store: dist.Store) -> str | None:
 def gloo_connects_lazily() -> bool:
     """Tell whether PyTorch's Gloo groups connect only the pairs of ranks that they use."""
     value = os.environ.get("TORCH_GLOO_LAZY_INIT", "").lower()
-    return has_version("2.8") and value in ("1", "y", "yes", "t", "true")
+    return value in ("1", "y", "yes", "t", "true")
 
 
 def gloo_device(**place: str) -> dist.ProcessGroupGloo.Device:
     """A device that connects at once, whatever TORCH_GLOO_LAZY_INIT says."""
-    eager = {"lazy_init": False} if has_version("2.8") else {}
-    return dist.ProcessGroupGloo.create_device(**place, **eager)
+    return dist.ProcessGroupGloo.create_device(**place, lazy_init=False)
 
 
 def gloo_backend(
@@ -110,9 +104,7 @@ def backend_reduce_scatter(backend: Any, output: Any, source: Any, op: Any) -> A
 
 
 def reduce_scatter(output: Any, source: Any, group: Any, op: Any) -> None:
-    # PyTorch 2.13 deprecates the second name.
-    scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
-    scatter(output, source, op=op, group=group)
+    dist.reduce_scatter_single(output, source, op=op, group=group)
 
 
 def all_reduce(tensor: Any, _: Any, group: Any, op: Any) -> None:
@@ -145,7 +137,7 @@ def set_gloo_backend(group: Any, gloo: Any) -> None:
 
 def accelerator() -> torch.device | None:
     """The type of device that PyTorch was built for."""
-    return torch.accelerator.current_accelerator() if has_version("2.7") else None
+    return torch.accelerator.current_accelerator()
 
 
 def device_types() -> list[str]:
@@ -178,9 +170,8 @@ def group_like(
         if "NCCL" in kind.__name__:
             options = dist.ProcessGroupNCCL.Options()
             options._timeout = timeout
-            # Since PyTorch 2.15 they connect at once, by default on the device of their rank.
-            place = [device] if has_version("2.15") else []
-            backend = kind(store, rank, size, options, *place)
+            # They connect at once, by default on the device of their rank.
+            backend = kind(store, rank, size, options, device)
         else:
             backend = kind(store, rank, size)
     group = dist.ProcessGroup(store, rank, size)
@@ -247,10 +238,6 @@ def version_counter(tensor: Any) -> int:
     return int(tensor._version)
 
 
-def grad_scaler_class() -> Any:
-    return getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # moved in 2.3
-
-
 def has_streams(tensor: torch.Tensor) -> bool:
     """Tell whether a tensor has dense values on the accelerator, which copies asynchronously."""
     if tensor.is_cpu or tensor.layout != torch.strided or not tensor.numel():
@@ -291,9 +278,7 @@ def norms(tensors: list[torch.Tensor], dtype: torch.dtype | None) -> Sequence[to
     """Return each tensor's norm. Tensors of one dtype share their kernels."""
     if dtype is None:
         return list(torch._foreach_norm(tensors))
-    if has_version("2.4"):
-        return list(torch._foreach_norm(tensors, dtype=dtype))
-    return [torch.linalg.vector_norm(tensor, dtype=dtype) for tensor in tensors]
+    return list(torch._foreach_norm(tensors, dtype=dtype))
 
 
 def fail_for_python(future: Any, result: torch.Tensor, error: Exception) -> None:
@@ -312,7 +297,7 @@ def copy_of(stream: torch.Stream) -> torch.Stream:
 
 def loss_scale(scaler: Any) -> float | torch.Tensor:
     """A scale that is on a device stays there, because reading it would wait for the device."""
-    is_plain = getattr(scaler.get_scale, "__func__", None) is grad_scaler_class().get_scale
+    is_plain = getattr(scaler.get_scale, "__func__", None) is torch.amp.GradScaler.get_scale
     scale = scaler._scale if is_plain else None
     return scale.clone() if scale is not None and has_streams(scale) else scaler.get_scale()
 
@@ -506,7 +491,7 @@ class Fsdp2Comms(NamedTuple):
 class GroupProxy:
     """A process group whose all-reduce is ``function(tensor, group, op)``.
 
-    FSDP2 calls ``dist.all_reduce`` between replicas, which older releases let nobody replace. The
+    FSDP2 calls ``dist.all_reduce`` between replicas, which PyTorch 2.15 lets nobody replace. The
     proxy equals its group, so that look-ups in the tables of ``torch.distributed`` succeed.
     """
 
@@ -539,11 +524,8 @@ def is_sharded(model: Any) -> bool:
 
 def fsdp2_parameter_groups(module: Any) -> list[Any]:
     state = module._get_fsdp_state()
-    if hasattr(state, "_fsdp_param_groups"):  # since 2.12
-        parts = list(state._fsdp_param_groups)
-    else:
-        require_members(state, "_fsdp_param_group", _FSDP2)
-        parts = [state._fsdp_param_group] if state._fsdp_param_group else []
+    require_members(state, "_fsdp_param_groups", _FSDP2)
+    parts = list(state._fsdp_param_groups)
     for part in parts:
         require_members(part, _FSDP2_GROUP_MEMBERS, _FSDP2)
         if not hasattr(part.mesh_info, "replicate_process_group"):
@@ -599,8 +581,8 @@ def fsdp2_unsharded_offsets(record: Any) -> tuple[int, ...]:
 def fsdp2_reduced_parameters(part: Any) -> list[Any]:
     """Those whose gradients the next ``post_backward`` reduces, in their order."""
     zeros = getattr(part, "reduce_scatter_unused_params", False)
-    # Since PyTorch 2.15, they are sorted by the dtype of their gradients, and include those that
-    # only have a partial sum from an earlier pass.
+    # They are sorted by the dtype of their gradients, and include those that only have a partial
+    # sum from an earlier pass.
     order = getattr(part, "_reduce_scatter_param_indices", range(len(part.fsdp_params)))
     partial_sum = getattr(part, "_get_partial_reduce_grad", lambda _: None)
     return [
@@ -619,8 +601,7 @@ def fsdp2_reduced_parameters(part: Any) -> list[Any]:
 def fsdp2_reads_early(part: Any) -> bool:
     """Tell whether FSDP2 hands a result to a hook or copies it before the backward pass ends."""
     # Overlap repeats what FSDP2 does with a result, so it is limited to the tested versions.
-    is_known = has_version("2.13") and not is_newer_than_tested()
-    return not is_known or any(
+    return is_newer_than_tested() or any(
         p.offload_to_cpu or p.sharded_param._post_accumulate_grad_hooks for p in part.fsdp_params
     )
 
@@ -700,13 +681,6 @@ def expected_sends(stage: Any) -> list[Any]:
 
 
 # --- optimizers -----------------------------------------------------------------------------------
-
-
-def unnamed_if_needed(group: Any) -> Any:
-    """Drop the names from a parameter group; optimizers take them only since PyTorch 2.6."""
-    if has_version("2.6") or isinstance(group["params"], (torch.Tensor, set)):
-        return group
-    return {**group, "params": [p[1] if isinstance(p, tuple) else p for p in group["params"]]}
 
 
 def optimizer_hooks(optimizer: Any, kind: str) -> list[Callable[..., Any]]:

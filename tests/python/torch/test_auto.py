@@ -18,9 +18,10 @@ from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 from gradwire.torch._session.routes import host  # noqa: E402
-from old_pytorch import cpu_mesh, fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)
@@ -160,7 +161,7 @@ def test_it_measures_at_once_and_says_once_that_compression_gains_nothing() -> N
 
 def hybrid_model(spec: str) -> tuple[Any, Any]:
     torch.manual_seed(5)
-    mesh = cpu_mesh((2, 2), ("replica", "shard"))
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
     model = fully_shard(nn.Linear(40, 400), mesh=mesh)
     return model, attach(model, spec, nodes=[0, 0, 1, 1])
 

@@ -15,7 +15,6 @@ from gradwire.torch._frontends.backend import operations
 from ranks import run_ranks, successes
 from torch import nn
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 GUIDE = Path(__file__).parents[3] / "docs/guide/backend.md"
 
 

@@ -7,15 +7,12 @@ import gradwire
 import pytest
 import torch
 from gradwire.torch import ShardedOptimizer, attach
-from gradwire.torch._compat import grad_scaler_class
 from gradwire.torch._frontends.zero import optimizer as sharded
 from lossy_training import bits, loss_of, make_module, train, wrapped
 from ranks import run_ranks, successes
+from torch.amp import GradScaler
 from torch.optim import SGD, AdamW
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
-
-GradScaler = grad_scaler_class()
-needs_cpu_scaler = pytest.mark.skipif(torch.__version__ < "2.3", reason="needs PyTorch 2.3")
 
 
 def process_wide():
@@ -57,7 +54,6 @@ def check_bound(rank, world, spec):
 
 
 @pytest.mark.slow
-@needs_cpu_scaler
 @pytest.mark.parametrize("spec", ["dgc", "topk"])
 def test_binding_gives_the_results_of_discovery_and_close_removes_every_hook(spec):
     successes(run_ranks(check_bound, 2, spec))
@@ -126,6 +122,5 @@ def check_sharded(rank, world):
     assert run(True) == expected
 
 
-@needs_cpu_scaler
 def test_a_sharded_optimizer_reports_overflows_to_its_scaler():
     successes(run_ranks(check_sharded, 2))

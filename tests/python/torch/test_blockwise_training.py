@@ -16,10 +16,6 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 from testbed.accelerator import simulation  # noqa: E402
 
-pytestmark = pytest.mark.skipif(
-    torch.__version__ < "2.9", reason="needs FSDP2's custom collectives"
-)
-
 NODES = [0, 0, 1, 1]
 WIDTH = 128
 

@@ -9,10 +9,10 @@ import torch
 import torch.distributed as dist
 from gradwire.integrations._attachment import Attachment
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach
-from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
 from torch import nn
-from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from testbed.links import socket_bytes_by_connection
@@ -61,11 +61,21 @@ def ddp(spec, **options):
 
 
 def fsdp2(spec):
-    return attached(fully_shard(make_model(), mesh=cpu_mesh((WORLD,), ("shard",))), spec)
+    return attached(
+        fully_shard(
+            make_model(), mesh=init_device_mesh("cpu", (WORLD,), mesh_dim_names=("shard",))
+        ),
+        spec,
+    )
 
 
 def hsdp(spec):
-    return attached(fully_shard(make_model(), mesh=cpu_mesh((2, 2), ("node", "shard"))), spec)
+    return attached(
+        fully_shard(
+            make_model(), mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "shard"))
+        ),
+        spec,
+    )
 
 
 def fsdp1(spec):
@@ -154,7 +164,6 @@ def check_backend(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 def test_the_backend_counts_plain_collectives_and_messages_between_nodes():
     successes(run_ranks(check_backend, WORLD))
 

@@ -16,10 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from testbed.resident_memory import peak_growth
 
-pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
-    pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9"),
-]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 SIDE = 3072  # one tensor, the worst case; its 36 MiB are above what malloc ever keeps
 STATE_BYTES = {"dgc(warmup=0)": 8 * SIDE**2, "powersgd": 4 * SIDE**2}

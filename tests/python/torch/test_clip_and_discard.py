@@ -12,8 +12,6 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
-
 SPECS = [
     *("topk", "dgc(warmup=0)", "powersgd", "acpsgd", "efsign", "onebit", "randomk"),
     "threshold(bound=0.01)",

@@ -19,10 +19,10 @@ from faults import break_connection, byte_counts, peers_of  # noqa: E402
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach, register_backend  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
-from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from skips import needs_program  # noqa: E402
 from torch import distributed as dist  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 

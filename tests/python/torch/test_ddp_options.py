@@ -91,7 +91,7 @@ def assert_same_training(make, rank, label, **loop):
 def check_options(rank, world):
     for options, loop in CASES:
         dtype = loop.get("dtype", torch.float32)
-        if options.keys() <= KNOWN and (torch.__version__ >= "2.4" or not dtype.is_complex):
+        if options.keys() <= KNOWN:
 
             def make(options=options, dtype=dtype):
                 return DistributedDataParallel(Experts(dtype), bucket_cap_mb=0.002, **options)

@@ -17,7 +17,7 @@ def open_files():
 
 
 def new_group(store, rank, world):
-    return group_factory("test", "lossless", 1, 1, None)(store, rank, world, timedelta(seconds=100))
+    return group_factory("lossless", 1, 1, None)(store, rank, world, timedelta(seconds=100))
 
 
 def assert_sums(group):

@@ -551,26 +551,6 @@ def test_the_backend_takes_device_tensors():
     accelerator.run(backend, 2)
 
 
-def old_pytorch(rank, world, device):
-    gloo = begin(range(world))
-    torch.__version__ = type(torch.__version__)("2.6.0")
-    simulation.set_lag(kernel_s=1e-4, collective_s=1e-2)
-    for spec in ("none", "bf16", "auto", "lossless", "blockwise"):
-        results = []
-        for place in [(device,), (CPU, gloo)]:
-            state = attach(model := replicated(*place), spec)
-            results.append(train(model, steps=range(3))[0])
-            state.close()
-        assert results[0] == results[1], spec
-    # Those versions cannot set a thread's device, so a copy there may open a context.
-    assert not [fault for fault in simulation.take_faults() if "a context on" not in fault]
-
-
-@accelerator.simulated_only
-def test_ddp_waits_for_its_all_reduce_before_pytorch_2_7():
-    accelerator.run(old_pytorch, 2)
-
-
 def backend_meshes(rank, world, device):
     from torch.distributed import _functional_collectives as functional
     from torch.distributed.tensor import DTensor, Shard

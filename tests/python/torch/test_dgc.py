@@ -93,7 +93,6 @@ def warm_ups_that_send_more(rank, world, seeds):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 @pytest.mark.parametrize("world", [4, 8, 16])
 @pytest.mark.exhaustive(except_for=["4"])
 def test_no_step_of_a_warm_up_sends_more_than_plain_training(world):

@@ -1,9 +1,6 @@
 """Random programs give the bits of plain PyTorch; ``tests/differential.py`` runs more of them."""
 
 import pytest
-import torch
-
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 
 @pytest.mark.slow

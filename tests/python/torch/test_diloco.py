@@ -210,7 +210,6 @@ def check_checkpoints(rank, world, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not _compat.has_version("2.3"), reason="needs checkpoint_id")
 def test_distributed_foreign_and_damaged_checkpoints(tmp_path):
     successes(run_ranks(check_checkpoints, 2, tmp_path))
 
@@ -257,7 +256,6 @@ def check_sites(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
 def test_ddp_and_fsdp2_inside_sites():
     successes(run_ranks(check_sites, 4))
 
@@ -332,7 +330,6 @@ def check_loops(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not _compat.has_version("2.3"), reason="needs a GradScaler for the CPU")
 def test_loss_scaling_overlap_and_the_example():
     successes(run_ranks(check_loops, 2))
 

@@ -13,10 +13,10 @@ from gradwire.torch._comm import link as _link  # noqa: E402
 from gradwire.torch._comm.link import MIB, Link  # noqa: E402
 from gradwire.torch._frontends.zero import owned as _owned  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
-from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 SLOW = Link(12.5e6, 0.04, 0.4e-9, 2e-9)

@@ -4,11 +4,10 @@ import json
 import re
 import subprocess
 import sys
-from importlib import metadata, util
+from importlib import util
 from pathlib import Path
 
 import pytest
-from packaging.version import Version
 
 ROOT = Path(__file__).parents[3]
 FRONT_ENDS = ["ddp", "fsdp", "sharded_optimizer", "backend", "diloco", "gossip", "pipeline"]
@@ -17,8 +16,8 @@ CLEAN = (0, "")
 
 @pytest.fixture(scope="module")
 def run():
-    if not util.find_spec("torch") or Version(metadata.version("torch")) < Version("2.13"):
-        pytest.skip("the backend and pipelines need PyTorch 2.13")
+    if not util.find_spec("torch"):
+        pytest.skip("needs PyTorch")
     command = [sys.executable, "-W", "ignore", ROOT / "tests/exits.py"]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as server:

@@ -20,7 +20,6 @@ import gradwire  # noqa: E402
 from faults import ENVELOPE, HEADER, PAYLOAD, replace_exchanges, set_timeout, tamper  # noqa: E402
 from gradwire.torch import attach, hook  # noqa: E402
 from gradwire.torch._comm import peers as _peers  # noqa: E402
-from old_pytorch import bucket_cap  # noqa: E402
 from ranks import LIMIT_S, Failure, run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
@@ -35,7 +34,7 @@ BAD_RANK = 1
 def model_and_state(spec: str = "lossless") -> Any:
     torch.manual_seed(1)
     layers = [nn.Linear(60, 60) for _ in range(6)]
-    model = DistributedDataParallel(nn.Sequential(*layers), bucket_cap_mb=bucket_cap(0.02))
+    model = DistributedDataParallel(nn.Sequential(*layers), bucket_cap_mb=0.02)
     return model, attach(model, spec)
 
 
@@ -300,7 +299,7 @@ def check_cuts(rank: int, world: int) -> str:
     layers = [nn.Linear(60, 60) for _ in range(6)]
     model = DistributedDataParallel(
         nn.Sequential(*layers),
-        bucket_cap_mb=bucket_cap(0.02 if rank == 0 else 25),
+        bucket_cap_mb=0.02 if rank == 0 else 25,
         find_unused_parameters=True,  # else DDP makes the buckets of rank 0 everywhere
     )
     state = attach(model, "lossless")

@@ -10,8 +10,9 @@ import torch.distributed.checkpoint as dcp
 from gradwire import ArgumentError
 from gradwire.torch import GossipOptimizer, attach
 from lossy_training import bits, make_module, sgd, train, wrapped
-from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -38,7 +39,7 @@ def warning_if(is_expected):
 def start(layout, spec):
     """layout: the shape of FSDP2's mesh, or DDP's nodes, or None for residuals by rank."""
     if isinstance(layout, tuple):
-        mesh = cpu_mesh(layout, tuple("ab")[: len(layout)])
+        mesh = init_device_mesh("cpu", layout, mesh_dim_names=tuple("ab")[: len(layout)])
         model = fully_shard(make_module(), mesh=mesh)
         return model, attach(model, spec, nodes=PAIRS)
     model = wrapped()
@@ -118,7 +119,6 @@ def check_more_nodes(rank, world, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="old DCP saves only rank 0's objects")
 def test_a_new_node_gets_the_state_of_its_own_parameters_from_a_distributed_checkpoint(tmp_path):
     successes(run_ranks(check_more_nodes, 4, tmp_path))
 
@@ -142,7 +142,6 @@ def check_tensor_parallelism(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="needs FSDP2")
 def test_parameters_that_tensor_parallelism_replicates_stay_identical():
     successes(run_ranks(check_tensor_parallelism, 4))
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-torch = pytest.importorskip("torch", minversion="2.9")
+torch = pytest.importorskip("torch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import attach, reference_reduce_scatter, stats  # noqa: E402

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-torch = pytest.importorskip("torch", minversion="2.9")
+torch = pytest.importorskip("torch")
 
 import gradwire  # noqa: E402
 from faults import ENVELOPE, HEADER, PAYLOAD, tamper  # noqa: E402

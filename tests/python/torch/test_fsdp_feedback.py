@@ -31,7 +31,6 @@ from torch.distributed.tensor import Shard
 
 from testbed.specs import spec_of
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 NODES = [0, 0, 1, 1]
 TOPK = "topk(values=f32)"
 

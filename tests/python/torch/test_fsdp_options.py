@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-torch = pytest.importorskip("torch", minversion="2.9")
+torch = pytest.importorskip("torch")
 
 import accelerator  # noqa: E402
 import gradwire  # noqa: E402
 from faults import PAYLOAD, tamper  # noqa: E402
 from gradwire.torch import attach  # noqa: E402
-from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups, has_version  # noqa: E402
+from gradwire.torch._compat import fsdp2_modules, fsdp2_parameter_groups  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
@@ -264,9 +264,6 @@ def check_refusals(rank, world):
     attach(model[1], "none")
     with pytest.raises(gradwire.ArgumentError, match="attach only once"):
         attach(model, "none")
-    torch.__version__ = "2.8.0"
-    with pytest.raises(gradwire.ArgumentError, match=r"needs PyTorch 2\.9"):
-        attach(sharded(), "lossless")
     os.environ["GRADWIRE_DISABLE"] = "1"
     assert attach(sharded(), "lossless").stats().steps == 0
 
@@ -311,17 +308,16 @@ def check_meshes(rank, world):
         partial(sharded, reshard_after_forward=2),
         partial(wrapped, device_mesh=mesh, sharding_strategy=hybrid),
     ]
-    if has_version("2.13"):
-        from torch.distributed.fsdp._fully_shard import _fsdp_common as common
+    from torch.distributed.fsdp._fully_shard import _fsdp_common as common
 
-        info = common.HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
-        apart = common.ShardPlacementResult(Shard(0), info)
-        makers.append(partial(sharded, shard_placement_fn=lambda p: apart if p.dim() > 1 else None))
-        dims = fsdp.DataParallelMeshDims("shard", "replicate")
-        compare(
-            lambda: sharded(distribute_module(layers(), mesh), mesh=mesh, dp_mesh_dims=dims),
-            lambda m, x: backward(m, dist.tensor.DTensor.from_local(x, mesh, [Shard(0)] * 2)),
-        )
+    info = common.HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
+    apart = common.ShardPlacementResult(Shard(0), info)
+    makers.append(partial(sharded, shard_placement_fn=lambda p: apart if p.dim() > 1 else None))
+    dims = fsdp.DataParallelMeshDims("shard", "replicate")
+    compare(
+        lambda: sharded(distribute_module(layers(), mesh), mesh=mesh, dp_mesh_dims=dims),
+        lambda m, x: backward(m, dist.tensor.DTensor.from_local(x, mesh, [Shard(0)] * 2)),
+    )
     for make in makers:
         assert compare(make).plain_bytes == 0
     assert compare(partial(sharded, mesh=mesh), micro_batches).to_owners.sent_bytes > 0

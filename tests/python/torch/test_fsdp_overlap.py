@@ -16,8 +16,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.checkpoint import checkpoint
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
-has_overlap = "2.13" <= torch.__version__ < "2.17"
+has_overlap = torch.__version__ < "2.17"
 
 
 def mesh_of(*shape):
@@ -58,7 +57,7 @@ def check_overlap(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not has_overlap, reason="only PyTorch 2.13 to 2.16 overlap")
+@pytest.mark.skipif(not has_overlap, reason="only PyTorch 2.15 and 2.16 overlap")
 def test_the_backward_pass_does_not_wait_for_its_reductions():
     successes(run_ranks(check_overlap, 2))
 

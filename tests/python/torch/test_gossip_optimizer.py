@@ -73,7 +73,6 @@ def follows_the_reference(rank, world):
     assert optimizer.stats().to_owners.original_bytes == 6 * min(world - 1, 2) * 240
 
 
-@pytest.mark.skipif(torch.__version__ < "2.3", reason="needs a GradScaler for the CPU")
 @pytest.mark.parametrize("world", [1, 4])
 def test_steps_equal_choco_sgd_in_pytorch(world):
     successes(run_ranks(follows_the_reference, world))

@@ -3,13 +3,9 @@
 import re
 
 import pytest
-import torch
 from guides import run_guide, snippets_of
 
-pytestmark = [
-    pytest.mark.pages,
-    pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
-]
+pytestmark = pytest.mark.pages
 MORE_STEPS = """
 for step in range(3):
     model(torch.eye(256).roll(step + dist.get_rank(), 0)).square().mean().backward()

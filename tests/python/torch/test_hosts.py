@@ -26,9 +26,9 @@ from gradwire.torch._comm import network as search  # noqa: E402
 from gradwire.torch._comm.peers import Peers  # noqa: E402
 from gradwire.torch._frontends.backend.group import group_factory  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
-from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 from training_loop import take_steps  # noqa: E402
 
@@ -85,7 +85,7 @@ def check_interfaces(rank, world, spaces):
         connect(group, GLOO_SOCKET_IFNAME="lo")
     with pytest.raises(gradwire.TransportError, match=r"rank 1 on .*absent0"):
         connect(group, GLOO_SOCKET_IFNAME="absent0" if rank else INTERFACE)
-    backend = group_factory("test", "lossless", 2**16, None, None)(store, rank, world, TIMEOUT)
+    backend = group_factory("lossless", 2**16, None, None)(store, rank, world, TIMEOUT)
     backend.allreduce([small := torch.ones(1)], dist.AllreduceOptions()).wait()  # left to Gloo
     assert small == world
     dist.barrier()
@@ -126,7 +126,7 @@ def check_partial_network(rank, world, spaces):
     logging.getLogger("gradwire.torch").addHandler(log := BufferingHandler(100))
     group = dist.new_group(timeout=TIMEOUT)
     store = dist.TCPStore(address(0), 5000, world, rank == 0, TIMEOUT)
-    backend = group_factory("test", "lossless", 1, None, None)(store, rank, world, TIMEOUT)
+    backend = group_factory("lossless", 1, None, None)(store, rank, world, TIMEOUT)
     backend.allreduce([ones := torch.ones(100)], dist.AllreduceOptions()).wait()
     assert ones.tolist() == [world] * 100
 
@@ -146,7 +146,6 @@ def check_partial_network(rank, world, spaces):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 def test_a_job_runs_where_lazy_gloo_needs_no_connection_between_two_ranks():
     blocked = {socket.inet_aton(address(host)) for host in (1, 4)}
     warnings = on_hosts(check_partial_network, 5, passes=lambda p: {p[12:16], p[16:20]} != blocked)

@@ -13,7 +13,6 @@ torch = pytest.importorskip("torch", reason="gradwire.torch needs PyTorch")
 
 import gradwire  # noqa: E402
 from gradwire.torch import attach, hook, reference_mean  # noqa: E402
-from old_pytorch import bucket_cap  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
@@ -26,7 +25,7 @@ BUCKETS = 6
 def make_model() -> Any:
     torch.manual_seed(5)
     layers = [nn.Embedding(50, 40, sparse=True), *(nn.Linear(40, 40) for _ in range(4))]
-    return DistributedDataParallel(nn.Sequential(*layers), bucket_cap_mb=bucket_cap(0.01))
+    return DistributedDataParallel(nn.Sequential(*layers), bucket_cap_mb=0.01)
 
 
 def gradients_of_step(model: Any, rank: int, step: int, scale: float = 1.0) -> list[bytes]:

@@ -20,8 +20,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from testbed.resident_memory import bytes_in_use
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
-
 LIBC = ctypes.CDLL(None)
 M_MMAP_THRESHOLD = -3
 WIDTH = 128

@@ -93,7 +93,6 @@ def check_dropped_fsdp2(rank, world):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="counts threads through /proc")
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="FSDP2 has no custom collectives")
 def test_dropping_a_sharded_model_releases_threads_and_sockets():
     successes(run_ranks(check_dropped_fsdp2, 2))
 

@@ -220,7 +220,6 @@ def check_sites(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
 def test_sites_of_several_ranks_keep_loaded_weights():
     successes(run_ranks(check_sites, 4))
 

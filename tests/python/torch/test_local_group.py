@@ -14,8 +14,8 @@ import torch.distributed.checkpoint as dcp
 from faults import PAYLOAD, on_segment
 from gradwire.torch import ShardedOptimizer, attach
 from lossy_training import Loopback, bits, loss_of, make_module, train, wrapped
-from old_pytorch import fully_shard
 from ranks import run_ranks, successes
+from torch.distributed.fsdp import fully_shard
 from torch.testing import assert_close
 
 
@@ -157,7 +157,6 @@ def resumes_elsewhere(rank, world, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="old DCP saves only rank 0's objects")
 def test_auto_resumes_on_fewer_nodes_and_only_its_own_state(tmp_path):
     successes(run_ranks(resumes_elsewhere, 4, tmp_path))
 

@@ -25,8 +25,8 @@ from lossy_training import (  # noqa: E402
     train,
     wrapped,
 )
-from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 pytestmark = pytest.mark.timeout(300)

@@ -10,10 +10,7 @@ from gradwire.torch._session import state_dict  # noqa: E402
 from lossy_training import STATEFUL, bits, train, wrapped  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 
-pytestmark = [
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(torch.__version__ < "2.9", reason="old DCP saves only rank 0's objects"),
-]
+pytestmark = pytest.mark.timeout(300)
 
 # DCP loads only tensors of the saved size, so these must not change after a release.
 SAVED_BYTES = {"dgc(start=1)": 84440, "onebit": 54642, "acpsgd": 30130}

@@ -26,7 +26,6 @@ DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
 DENSE_DGC = (
     "dgc(keep=1,mask=false,values=f32,exact=true,defaults=plain)"  # momentum SGD, up to rounding
 )
-needs_cpu_scaler = pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="needs 2.3")
 
 
 class Experts(torch.nn.Module):
@@ -197,7 +196,7 @@ def check_momentum_sgd(rank, world):
         spec = DENSE_DGC.replace(")", f",nesterov={nesterov})")
         optimizer = sgd(momentum=0.9, foreach=True, **options)
         assert_close(fit(rank, spec, optimizer, **loop), fit(rank, None, optimizer, **loop))
-    for dtype in DTYPES[: 3 if torch.__version__ >= "2.9" else 1]:  # for mse_loss on the CPU
+    for dtype in DTYPES[:3]:
         found = fit(rank, "dgc(keep=0.1,defaults=plain)", sgd(momentum=0.5), dtype=dtype)
         wanted = fit(rank, "dgc(keep=0.1,momentum=0.5,defaults=plain)", sgd(), dtype=dtype)
         assert_close(found, wanted, rtol=0, atol=0)
@@ -275,7 +274,6 @@ def check_grad_scaler(rank, world):
 
 
 @pytest.mark.slow
-@needs_cpu_scaler
 def test_a_grad_scaler_gives_the_weights_of_an_unscaled_run_without_the_bad_batches():
     assert successes(run_ranks(check_grad_scaler, 2)) == [None, None]
 
@@ -360,8 +358,6 @@ def check_unusual_gradients(rank, world):
         (torch.nn.Linear(40, 40, dtype=torch.complex64), torch.ones(40) * (1j + rank)),
         (torch.nn.Conv2d(4, 5, 3).to(memory_format=torch.channels_last), torch.rand(1, 4, 5, 5)),
     ]:
-        if x.is_complex() and torch.__version__ < "2.3":
-            continue
         plain, model = (DistributedDataParallel(copy.deepcopy(module)) for _ in range(2))
         attach(model, DENSE_DGC)
         for one in (plain, model) * 3:

@@ -302,7 +302,6 @@ def check_ratio_beside_found_scaler(rank, world):
     assert results[0] == results[1]
 
 
-@pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="needs a GradScaler for the CPU")
 def test_a_learning_rate_ratio_holds_when_an_unbound_scaler_grows_by_as_much():
     successes(run_ranks(check_ratio_beside_found_scaler, 2))
 

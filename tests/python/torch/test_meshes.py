@@ -15,8 +15,6 @@ from ranks import run_ranks, successes
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
-
 
 def shard(module, mesh):
     return dist.fsdp.fully_shard(module, mesh=mesh)

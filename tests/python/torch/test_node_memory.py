@@ -16,8 +16,10 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from gradwire import UnsupportedError, _core
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach
-from old_pytorch import fully_shard
+from gradwire.torch._lossy import saving
+from gradwire.torch._session import padded
 from ranks import run_ranks, successes
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from testbed.resident_memory import peak_growth
@@ -27,7 +29,6 @@ M_MMAP_THRESHOLD = -3
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(LIBC, "malloc_trim"), reason="needs glibc"),
-    pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9"),
     pytest.mark.timeout(600),
 ]
 
@@ -307,10 +308,20 @@ def test_async_save_stores_each_state_once(tmp_path, mode):
     assert 4 < successes(run_ranks(check_async_save, 2, tmp_path, mode))[0] < 4.6
 
 
+def size_with_more_padding(lossy):
+    """Releases up to 0.8 counted the tensors of a node's other ranks too."""
+    means = lossy.means
+    own = saving.saved_bound(means, lossy.names.parameters(), set())
+    described = list(map(means.tensors.describe, means.tensors.trained()))
+    with_foreign = means.state.saved_bound(described) + means.extension.saved_bound()
+    return max(means.state.saved_size, own, with_foreign) + padded._FOOTER.size
+
+
 def check_padded_optimizer(rank, world, folder):
     job, fresh = (Job("ShardedOptimizer", width=64).train(steps) for steps in (3, 1))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gradwire.torch._compat.has_version", lambda _: False)
+        patch.setattr("gradwire.torch._session.checkpoint.for_dcp", lambda data: data)
+        patch.setattr(padded, "size_of", size_with_more_padding)
         assert job.file_size() > 16  # Releases up to 0.8 always saved this size.
         dcp.save({"optimizer": job.state}, checkpoint_id=folder)
     dcp.load({"optimizer": fresh.state}, checkpoint_id=folder)

@@ -16,9 +16,9 @@ from gradwire.torch import DiLoCo, ShardedOptimizer, attach
 from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._session import gloo_order
 from lossy_training import bits, loss_of, make_module, train, wrapped
-from old_pytorch import fully_shard
 from ranks import run_ranks, successes
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 LAYOUTS = [
@@ -124,7 +124,6 @@ def check_hsdp(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 def test_hsdp_codes_only_between_nodes():
     successes(run_ranks(check_hsdp, 4))
 

@@ -12,7 +12,6 @@ from gradwire.torch import (
     DiLoCo,
     GossipOptimizer,
     ShardedOptimizer,
-    _compat,
     attach,
     attach_pipeline,
     merge_optimizer_states,
@@ -55,9 +54,12 @@ def pipeline_state():
 
 def check_refusals(rank, world):
     model = layer()
-    objects = [DiLoCo(model, sgd(model)), GossipOptimizer(sgd(layer()))]
-    if _compat.has_version("2.13"):
-        objects += [sharded_state(), pipeline_state()]
+    objects = [
+        DiLoCo(model, sgd(model)),
+        GossipOptimizer(sgd(layer())),
+        sharded_state(),
+        pipeline_state(),
+    ]
     for found in objects:
         for make in (pickle.dumps, copy.deepcopy):
             with pytest.raises(ArgumentError, match=rf"{type(found).__name__}.*state_dict\(\)"):

@@ -18,7 +18,6 @@ from ranks import run_ranks, successes
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 GUIDE = Path(__file__).parents[3] / "docs/guide/backend.md"
 WIDTH, WORDS, RANK, BATCHES, ROWS = 16, 20, 2, 4, 12
 SPEC = "optimus(matrix_rank=2,replica_rank=2)"

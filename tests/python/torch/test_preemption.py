@@ -16,7 +16,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.pages,
     pytest.mark.timeout(300),
-    pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
 ]
 
 #: In its third step, this job has another process send a signal to the targets.

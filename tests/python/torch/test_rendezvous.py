@@ -94,7 +94,6 @@ def check_raised_timeout(rank, world):
 
 @pytest.mark.realtime
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.3", reason="a time-out cannot be changed")
 def test_a_time_out_that_is_raised_after_attach_holds_for_exchanges_and_collectives():
     assert successes(run_ranks(check_raised_timeout, 2)) == [[0, 1]] * 2
 

@@ -24,10 +24,12 @@ from gradwire.torch._config.roles import describe  # noqa: E402
 from gradwire.torch._config.rules import make_rules  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
-from old_pytorch import fully_shard  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
-from torch.distributed.fsdp import FullyShardedDataParallel  # noqa: E402
+from torch.distributed.fsdp import (
+    FullyShardedDataParallel,
+    fully_shard,
+)
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 from training_loop import take_steps  # noqa: E402
 

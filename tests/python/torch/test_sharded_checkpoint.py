@@ -18,8 +18,6 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
-
 # Every matrix is lossy, however small its shards are.
 TOPK = "topk(keep=0.1,min_count=1,defaults=plain)"
 DGC = "dgc(keep=0.1,warmup=4,dense_vectors=true,min_count=1,defaults=plain)"

@@ -26,8 +26,6 @@ from sharded_training import (
 )
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
-
 
 def check_like_ddp(rank, world):
     mesh, rules = mesh_of(world, 1), [Rule("first.*", spec="topk"), Rule("last.*", spec="none")]

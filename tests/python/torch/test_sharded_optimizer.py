@@ -110,7 +110,7 @@ def check_equal(rank: int, world: int) -> None:
         plain = model(5, dtype)
         reference = Reference(optim_class, plain, **options)
         ours = model(5 + rank, dtype)  # rank 0's are taken
-        if gradients != dtype and hasattr(torch.Tensor, "grad_dtype"):  # not in older versions
+        if gradients != dtype:
             for parameter in [*plain.parameters(), *ours.parameters()]:
                 parameter.grad_dtype = gradients
         nodes = range(world)  # deltas go between nodes

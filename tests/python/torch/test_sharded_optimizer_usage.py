@@ -14,7 +14,6 @@ import accelerator  # noqa: E402
 import gradwire  # noqa: E402
 from faults import set_timeout  # noqa: E402
 from gradwire.torch import ShardedOptimizer, merge_optimizer_states  # noqa: E402
-from gradwire.torch._compat import has_version  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import distributed as dist  # noqa: E402
 from torch import nn  # noqa: E402
@@ -126,7 +125,6 @@ def check_distributed_checkpoint(rank, world, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not has_version("2.5"), reason="needs newer checkpoint options")
 def test_distributed_checkpoints_leave_the_run_unchanged_and_resume_it(tmp_path):
     successes(run_ranks(check_distributed_checkpoint, 3, tmp_path))
 
@@ -285,7 +283,6 @@ def test_ordinary_training_code_works(check):
     successes(run_ranks(check, 2))
 
 
-@pytest.mark.skipif(not has_version("2.3"), reason="needs a GradScaler for the CPU")
 def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all():
     successes(run_ranks(check_grad_scaler, 2))
 
@@ -350,7 +347,6 @@ def check_join(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not has_version("2.3"), reason="needs a GradScaler for the CPU")
 def test_a_rank_without_data_follows_the_others_under_join():
     first, second = successes(run_ranks(check_join, 2))
     assert first == second

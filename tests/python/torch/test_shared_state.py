@@ -9,8 +9,9 @@ from gradwire import ArgumentError, _core
 from gradwire.torch import attach, merge_states
 from loops import logged_warnings
 from lossy_training import make_module, train, wrapped
-from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
@@ -30,7 +31,7 @@ class Job:
         else:
             options = {"nodes": [0, 0, 1, 1] if layout == "HSDP" else [0, 1]}
             shape, names = ((2, 2), ("a", "b")) if layout == "HSDP" else ((2,), ("a",))
-            mesh = cpu_mesh(shape, names)
+            mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)
             self.model = fully_shard(make_module(), mesh=mesh)
         self.state = attach(self.model, spec, **options)
 

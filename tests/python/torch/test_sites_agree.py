@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from gradwire import ArgumentError, GradwireError
-from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, _compat
+from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer
 from ranks import run_ranks, successes
 from torch import nn
 
@@ -304,7 +304,6 @@ def edits_frozen_shards(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not _compat.has_version("2.9"), reason="FSDP2 on Gloo")
 def test_frozen_shards_that_differ_are_an_error():
     successes(run_ranks(edits_frozen_shards, 4))
 

@@ -4,9 +4,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from gradwire.torch import DiLoCo, GossipOptimizer, Rule, ShardedOptimizer, attach
-from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from testbed.links import open_socket_bytes
@@ -48,7 +49,7 @@ def ddp_with_a_rule(spec):
 
 def fsdp(spec):
     """With one node, no lossy gradient would leave a rank."""
-    mesh = cpu_mesh((WORLD,), ("shard",))
+    mesh = init_device_mesh("cpu", (WORLD,), mesh_dim_names=("shard",))
     return attached(fully_shard(make_model(), mesh=mesh), spec, nodes=range(WORLD))
 
 

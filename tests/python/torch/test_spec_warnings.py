@@ -63,9 +63,8 @@ def check_warnings(rank, world):
     assert not heard
     torch.optim.LBFGS(model.parameters()).step(lambda: 0.0)
     assert ["LBFGS" in line for line in heard] == [True] * (rank == 0)
-    if hasattr(torch.optim, "Muon"):
-        torch.optim.Muon([p for p in model.parameters() if p.dim() == 2]).step()
-        assert rank or "under Muon" in heard[-1]
+    torch.optim.Muon([p for p in model.parameters() if p.dim() == 2]).step()
+    assert rank or "under Muon" in heard[-1]
     state.close()
 
     heard = listen()

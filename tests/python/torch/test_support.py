@@ -143,7 +143,6 @@ def run_cells(rank, world):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13")
 def test_a_supported_cell_trains_and_any_other_is_refused():
     for cells in successes(run_ranks(run_cells, 2)):
         for (front_end, spec), result in cells.items():

@@ -68,7 +68,7 @@ def check_losses(rank: int, world: int) -> None:
     assert heard == list(range(1, 21))
     sent = stats(model)
     assert (sent.steps, state.error) == (20, None)
-    assert sent.buckets >= (31 if torch.__version__ >= "2.9" else 20)  # older ones make fewer
+    assert sent.buckets >= 31
     assert 0 < sent.payload_bytes < sent.original_bytes
 
     viewing = DistributedDataParallel(mlp(), gradient_as_bucket_view=True)
@@ -198,7 +198,6 @@ def test_what_ddp_can_do_gives_the_same_gradients(check: Any, world: int) -> Non
     successes(run_ranks(check, world))
 
 
-@pytest.mark.skipif(torch.__version__ < "2.3", reason="needs a GradScaler for the CPU")
 def test_an_infinity_reaches_the_scaler_of_every_rank() -> None:
     assert successes(run_ranks(check_scaler, 2)) == [[1024.0, 512.0, 512.0]] * 2
 

@@ -7,8 +7,9 @@ import torch
 import torch.distributed as dist
 from gradwire import GradwireError
 from gradwire.torch import DiLoCo, GossipOptimizer, ShardedOptimizer, attach
-from old_pytorch import cpu_mesh, fully_shard
 from ranks import run_ranks, successes
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 FIRST_RANK, EARLIER = "load rank 0's checkpoint on all ranks", "from an earlier checkpoint"
@@ -19,7 +20,7 @@ class Job:
         torch.manual_seed(0)
         self.model = self.layer = layer = torch.nn.Linear(128, 128)
         if front_end == "FSDP2":
-            fully_shard(layer, mesh=cpu_mesh((2,), ("shards",)))
+            fully_shard(layer, mesh=init_device_mesh("cpu", (2,), mesh_dim_names=("shards",)))
         elif front_end.startswith("DDP"):
             self.model = DistributedDataParallel(layer)
         optimizer, self.parts = torch.optim.SGD(layer.parameters(), 0.1, 0.9), [layer]

@@ -1,15 +1,12 @@
 """A distributed checkpoint loads into a model that trains other parameters."""
 
 import pytest
-import torch
 import torch.distributed as dist
 from gradwire import _core
 from gradwire.torch import attach
 from lossy_training import bits, make_module, train
 from ranks import run_ranks, successes
 from torch.nn.parallel import DistributedDataParallel
-
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.9", reason="needs PyTorch 2.9")
 
 
 def hybrid(module):

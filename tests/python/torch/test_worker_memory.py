@@ -25,8 +25,8 @@ from gradwire.torch import (
 )
 from gradwire.torch._comm.link import Link, Window
 from gradwire.torch._loop import passes
-from old_pytorch import fully_shard
 from ranks import run_ranks, successes
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 LIBC = ctypes.CDLL(None)
@@ -34,7 +34,6 @@ M_MMAP_THRESHOLD = -3
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(LIBC, "malloc_trim"), reason="needs glibc"),
-    pytest.mark.skipif(torch.__version__ < "2.13", reason="needs PyTorch 2.13"),
     pytest.mark.timeout(600),
     pytest.mark.slow,
 ]

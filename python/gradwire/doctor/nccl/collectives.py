@@ -105,17 +105,14 @@ class Collectives:
 
 
 def _start(operation: str, result: Tensor, source: Tensor) -> None:
-    has_new_names = hasattr(dist, "all_gather_single")
     if operation == "all-reduce":
         dist.all_reduce(result)
     elif operation == "broadcast":
         dist.broadcast(result, 0)
     elif operation == "all-gather":
-        gather = dist.all_gather_single if has_new_names else dist.all_gather_into_tensor
-        gather(result, source)
+        dist.all_gather_single(result, source)
     elif operation == "reduce-scatter":
-        scatter = dist.reduce_scatter_single if has_new_names else dist.reduce_scatter_tensor
-        scatter(result, source)
+        dist.reduce_scatter_single(result, source)
     elif operation == "all-to-all":
         dist.all_to_all_single(result, source)
     else:

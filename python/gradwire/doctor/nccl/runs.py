@@ -141,8 +141,8 @@ def be_child(job: Job, kind: str, own_device: Callable[[], torch.device], timeou
 
     meet("started")
     show_progress()
-    # Since PyTorch 2.15 this connects at once, so it needs the device and may hang.
-    bound = {"device_id": device} if device.type != "cpu" and torch.__version__ >= "2.15" else {}
+    # This connects at once, so it needs the device and may hang.
+    bound = {"device_id": device} if device.type != "cpu" else {}
     dist.init_process_group(
         "nccl", store=store, rank=rank, world_size=world, timeout=timeout, **bound
     )

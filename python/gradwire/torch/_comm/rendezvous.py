@@ -180,7 +180,7 @@ def _host_identity() -> str:
 
 
 def _shared_store(parent: Any) -> dist.Store:
-    """PyTorch 2.6 to 2.9 give all groups that are split off together the same keys."""
+    """The prefix names the ranks, so groups that share a store do not share keys."""
     base = parent.store if isinstance(parent, NewGroup) else _compat.group_store(parent)
     ranks, prefix = job_ranks(parent), f"gradwire/{parent.size()}"
     if ranks != list(range(len(ranks))):

@@ -82,12 +82,6 @@ def saved_bound(
     return means.state.saved_bound(saved) - 4 * absent + means.extension.saved_bound()
 
 
-def bound_with_foreign(means: LossyMeans) -> int:
-    """The bound of releases up to 0.8, which counted the tensors of a node's other ranks too."""
-    described = list(map(means.tensors.describe, means.tensors.trained()))
-    return means.state.saved_bound(described) + means.extension.saved_bound()
-
-
 def load(means: LossyMeans, parts: dict[str, np.ndarray], details: Details | None = None) -> None:
     """Raises ArgumentError for a state of another method, rank, world or shape."""
     group = means.tensors.local_group

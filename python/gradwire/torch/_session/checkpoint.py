@@ -17,7 +17,6 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
-from gradwire.torch import _compat
 from gradwire.torch._config.options import Options
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy import mapped, saving
@@ -52,9 +51,8 @@ def save_lossy(
     if lossy is None:
         return {}
     if not has_slots:
-        may_shrink = _compat.has_version("2.9")  # Before, DCP loads only tensors of the saved size.
         with saved_loop.settled(lossy) as loop:
-            output = mapped.zero_bytes(padded.size_of(lossy, may_shrink=may_shrink))
+            output = mapped.zero_bytes(padded.size_of(lossy))
             padded.write(lossy, output)
         return {"lossy": for_dcp(torch.from_numpy(output)), "loop": loop}
     means = lossy.means

@@ -22,8 +22,6 @@ _ANY_LENGTH = 2**62
 
 def for_dcp(data: torch.Tensor, *, is_repeated: bool = False) -> torch.Tensor:
     """is_repeated: another entry has the same bytes, so DCP saves this one as empty."""
-    if not _compat.has_version("2.9"):
-        return data
     tensor: _Bytes = no_bytes().as_subclass(_RepeatedBytes if is_repeated else _Bytes)
     tensor.adopt(data)  # A view would keep ``data`` alive.
     return tensor

@@ -5,7 +5,6 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
-from gradwire.torch import _compat
 from gradwire.torch._comm.peers import Peers
 from gradwire.torch.reference import gloo_chunk_elements
 
@@ -38,8 +37,6 @@ def _adds_like_gloo(peers: Peers, dtype: torch.dtype, n: int) -> bool:
 
 def reduces_like_gloo(peers: Peers) -> bool:
     """Tell whether this Gloo also reduce-scatters as ``order="gloo"`` says."""
-    if not _compat.has_version("2.9"):  # its Gloo may have no averaging reduce-scatter
-        return adds_like_gloo(peers)
     verdicts = [
         _scatters_as_known(peers, dtype, n)
         for dtype, n in [

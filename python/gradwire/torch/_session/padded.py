@@ -19,13 +19,9 @@ _FOOTER = struct.Struct("<QII8s")
 _MAGIC = b"GWPADDED"
 
 
-def size_of(lossy: LossyReducer, *, may_shrink: bool) -> int:
-    """may_shrink: nothing needs the size that earlier releases gave these bytes."""
-    # Releases up to 0.7 kept space for a momentum that is absent under Adam.
-    without_momentum = {lossy.passes.names[t] for t in lossy.passes.loop.under_adam() if may_shrink}
+def size_of(lossy: LossyReducer) -> int:
+    without_momentum = {lossy.passes.names[t] for t in lossy.passes.loop.under_adam()}
     bound = saving.saved_bound(lossy.means, lossy.names.parameters(), without_momentum)
-    if not may_shrink:
-        bound = max(bound, saving.bound_with_foreign(lossy.means))
     return max(lossy.means.state.saved_size, bound) + _FOOTER.size
 
 

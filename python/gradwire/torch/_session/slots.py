@@ -64,7 +64,7 @@ def fill(states: Sequence[LossyReducer], entry_of: Callable[[list[Entry]], Entry
         end = 0
         for lossy in states:
             loop = stack.enter_context(saved_loop.settled(lossy))
-            size = padded.size_of(lossy, may_shrink=True)
+            size = padded.size_of(lossy)
             parts.append({"lossy": (end, size), "loop": loop})
             end += size
         torch.save(entry_of(parts), file := io.BytesIO())

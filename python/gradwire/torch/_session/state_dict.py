@@ -17,7 +17,6 @@ from typing import Any
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
-from gradwire.torch import _compat
 from gradwire.torch._stats import Counters
 
 SLOTS = 256  #: the most ranks from or to which DCP reshards
@@ -72,12 +71,10 @@ def saved_stats(counters: Counters) -> dict[str, Any]:
 
 def with_all_keys(state: dict[str, Any], in_group: Place, in_job: Place) -> dict[str, Any]:
     """Complete the state of a DDP or FSDP model."""
-    others: dict[str, Any] = {}
-    if _compat.has_version("2.9"):  # Much older versions save only the objects of rank 0.
-        others = {"choice": None, "plans": None}
-        others["ranks"] = dict.fromkeys([*slot_names(*in_group), "world"])
-        if not isinstance(state.get("lossy"), dict):
-            others |= {f"lossy.{slot}": None for slot in slot_names(*in_job)}
+    others: dict[str, Any] = {"choice": None, "plans": None}
+    others["ranks"] = dict.fromkeys([*slot_names(*in_group), "world"])
+    if not isinstance(state.get("lossy"), dict):
+        others |= {f"lossy.{slot}": None for slot in slot_names(*in_job)}
     others = {key: value for key, value in others.items() if key not in state}
     # The slots have these again, for each rank and in any size.
     repeated = ["lossy", "loop"] if "ranks" in state else []

@@ -57,7 +57,7 @@ def register_backend(
     spec: "lossless", optionally with codec options. min_bytes: smaller tensors go through Gloo
     uncompressed. threads, connections: as for ``hook``. Raises ArgumentError.
     """
-    create = group_factory("register_backend", spec, min_bytes, threads, connections)
+    create = group_factory(spec, min_bytes, threads, connections)
 
     def create_for(group: Any, _: object) -> CompressedGroup:
         place = group.store, group.group_rank, group.group_size, group.timeout
@@ -68,10 +68,9 @@ def register_backend(
 
 
 def group_factory(
-    caller: str, spec: str, min_bytes: int, threads: int | None, connections: int | None
+    spec: str, min_bytes: int, threads: int | None, connections: int | None
 ) -> Callable[..., CompressedGroup]:
     """Check the options and bind them to ``CompressedGroup``. Raises ArgumentError."""
-    _compat.require_version("2.13", caller)
     if not isinstance(min_bytes, int) or min_bytes < 1:
         raise ArgumentError(f"min_bytes must be a positive integer, got {min_bytes!r}")
     arguments = Arguments(spec, threads=threads, connections=connections)
@@ -278,7 +277,7 @@ class CompressedGroup(dist.ProcessGroup):  # type: ignore[misc]
     all_gather_single_coalesced = _operation("all_gather_single_coalesced", _all_gather)
     allgather_coalesced = _operation("allgather_coalesced")
 
-    # The names before PyTorch 2.13, which libraries still call.
+    # The deprecated names, which libraries still call.
     _allgather_base = all_gather_single
     _reduce_scatter_base = reduce_scatter_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced

@@ -18,7 +18,7 @@ from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._comm.rendezvous import user_group
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.options import Arguments, Options, check_arguments
+from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.support import can_scatter
 from gradwire.torch._frontends.fsdp.collectives import Collectives, ranks_of
@@ -26,7 +26,6 @@ from gradwire.torch._frontends.fsdp.unit import Unit, Wrapper, replicas_of
 from gradwire.torch._frontends.fsdp.unsharded import check_memory
 from gradwire.torch._loop.scaling import Scaler
 
-_FIRST_VERSION = "2.9"  # with custom collectives
 # The methods of FSDPModule that would discard the wrappers, or reject them.
 _SETTERS = (
     "set_all_reduce_hook",
@@ -46,10 +45,6 @@ def attach(
     scaler: Scaler | None,
 ) -> Collectives:
     arguments = arguments._replace(parameters=partial(describe, model))
-    is_too_old = not _compat.has_version(_FIRST_VERSION)
-    if is_too_old and replicate_group is None and check_arguments(arguments).is_disabled:
-        return Collectives("FSDP2", arguments, [], lambda _: None)
-    _compat.require_version(_FIRST_VERSION, "attach with fully_shard (FSDP2)")
     modules = {m: _compat.fsdp2_parameter_groups(m) for m in _compat.fsdp2_modules(model)}
     # The modules of fully_shard([a, b]) share their parameter group.
     parts = list(dict.fromkeys(part for own in modules.values() for part in own))
@@ -107,16 +102,7 @@ def attach(
             if hasattr(module, name):
                 setattr(module, name, partial(call, getattr(module, name)))
                 state.on_close(module, operator.methodcaller("__delattr__", name))
-        # After a backward pass has raised, older versions skip the all-gather that would fail.
-        if not _compat.has_version("2.13"):
-            hook = module.register_forward_pre_hook(partial(_raise_failure, state), prepend=True)
-            state.detachers.append(hook.remove)
     return state
-
-
-def _raise_failure(state: Collectives, *_: object) -> None:
-    if state.error is not None:
-        raise state.error
 
 
 def _end_interrupted_pass(state: Collectives, reset_iter_state: Callable[[], None]) -> None:

@@ -47,7 +47,6 @@ def attach_pipeline(
 
     Raises ArgumentError on all ranks for invalid arguments, or if the ranks' arguments differ.
     """
-    _compat.require_version("2.13", "attach_pipeline")
     stages = _compat.pipeline_stages(schedule)
     if not stages:
         raise ArgumentError(

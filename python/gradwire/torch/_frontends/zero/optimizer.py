@@ -167,12 +167,12 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add parameters, on all ranks; rank 0's values are broadcast. Raises ArgumentError."""
         if "_shard" not in vars(self):  # the base class is being constructed
-            super().add_param_group(_compat.unnamed_if_needed(param_group))
+            super().add_param_group(param_group)
             return
         reducer, count = self._connected(), len(self.param_groups)
         refusal = None
         try:
-            super().add_param_group(_compat.unnamed_if_needed(param_group))
+            super().add_param_group(param_group)
             self._shard.check(self.param_groups[count:])
             lines = self._parameter_lines()
         except (ArgumentError, TypeError, ValueError) as error:

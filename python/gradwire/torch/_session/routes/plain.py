@@ -120,13 +120,8 @@ class PlainRoute:
 
         with collective_errors():
             work = dist.all_reduce(buffer, group=context.group.parent, async_op=True)
-            # Before PyTorch 2.7 a transfer cannot order streams, so the caller's stream waits.
-            if blocks := not values.is_cpu and _compat.accelerator() is None:
-                work.wait()
         future = work.get_future()
-        if blocks:
-            summed(future)
-        elif _compat.has_streams(values) and future.done():
+        if _compat.has_streams(values) and future.done():
             # A callback would run on the next stream of PyTorch's pool, which may be the script's.
             if values.device not in self._streams:
                 self._streams[values.device] = torch.Stream(values.device)
