@@ -1,14 +1,12 @@
 """Races in slow motion, which count only if the real cores have kept up."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from bench.nccl.collectives.cluster import Step
 from bench.nccl.collectives.race import Case, Entry, race
 
 #: A run is valid if threads have waited for real cores for at most this share of their time.
 MAX_LAG = 0.05
-Result = TypeVar("Result")
 
 
 class ShortOfCoresError(RuntimeError):
@@ -34,7 +32,7 @@ def checked_race(entries: Sequence[Entry], case: Case, verbose: bool = False) ->
     return steps
 
 
-def slow_enough(attempt: Callable[[int], Result], factor: int) -> Result:
+def slow_enough[Result](attempt: Callable[[int], Result], factor: int) -> Result:
     """Repeat a run that was short of real cores more slowly, and give up after three repeats."""
     for _ in range(3):
         try:

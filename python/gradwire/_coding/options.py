@@ -5,13 +5,11 @@ from __future__ import annotations
 import operator
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from gradwire import _core
 from gradwire._coding.spared import Exact, Sparing
 from gradwire.errors import ArgumentError
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _MAX_INT = 2**31 - 1
 _MAX_THREADS = 1024
@@ -89,7 +87,7 @@ def warn_if_over_limit(original_bytes: int, frame_bytes: int, stacklevel: int = 
         )
 
 
-def optional_function(name: str, value: F | None) -> F | None:
+def optional_function[F: Callable[..., Any]](name: str, value: F | None) -> F | None:
     if value is not None and not callable(value):
         raise ArgumentError(f"{name} must be a function or None, got {type(value).__name__}")
     return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, TypeAlias
+from typing import Any
 
 from gradwire import _core
 from gradwire._core import Spared, TensorOutline
@@ -15,7 +15,7 @@ from gradwire.errors import ArgumentError
 SINGLE_NAME = "data"  # the command line tool calls the tensor of a .npy file so, too
 
 #: A function of the name that replaces the rule, or exceptions to the rule by glob pattern.
-Exact: TypeAlias = Callable[[str], bool] | Mapping[str, bool] | None
+type Exact = Callable[[str], bool] | Mapping[str, bool] | None
 
 
 class Sparing:

@@ -11,7 +11,7 @@ import re
 import stat
 import warnings
 from pathlib import Path
-from typing import IO, Any, TypeAlias
+from typing import IO, Any
 
 import numpy as np
 
@@ -23,7 +23,7 @@ from gradwire._weights.backends import FsspecStore, resolve_url
 from gradwire._weights.store import file_errors
 from gradwire.errors import ArgumentError, CorruptError, FileError, TruncatedError
 
-File: TypeAlias = str | os.PathLike[str] | IO[bytes]
+type File = str | os.PathLike[str] | IO[bytes]
 
 _DESCRIPTOR = re.compile(r"/dev/std(out|err)|(/dev|/proc/[^/]+)/fd/\d+")
 _TELLING_EXTENSIONS = (".safetensors", ".npy", ".npz", ".pt", ".pth", ".ckpt")

@@ -22,8 +22,7 @@ from gradwire.errors import ArgumentError, UnknownNameError
 
 if TYPE_CHECKING:
     from types import TracebackType
-
-    from typing_extensions import Self
+    from typing import Self
 
 
 class Archive(Mapping[str, "LazyTensor"]):
@@ -141,7 +140,8 @@ class LazyTensor:
         return self.shape[0]
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.read())
+        rows: Iterator[Any] = iter(self.read())
+        return rows
 
     def __repr__(self) -> str:
         return f"<gradwire.LazyTensor {self.name!r} {self.dtype} {self.shape}>"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import math
 import sys
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,13 +20,11 @@ from gradwire.dtypes import numpy_dtype, parse_dtype, torch_name
 from gradwire.errors import ArgumentError, UnsupportedError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Buffer, Iterable
 
-    from typing_extensions import Buffer
-
-Bytes: TypeAlias = NDArray[np.uint8]
-BytesLike: TypeAlias = "Buffer | Bytes"  # to type checkers arrays are buffers from Python 3.12 on
-Framework: TypeAlias = Literal["numpy", "torch"]
+type Bytes = NDArray[np.uint8]
+type BytesLike = Buffer | Bytes
+type Framework = Literal["numpy", "torch"]
 
 _CPU = 1  # DLPack's kDLCPU
 _INTEGERS = {"u8", "i8", "u16", "i16", "u32", "i32", "u64", "i64"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -21,8 +21,8 @@ from gradwire._weights.version import Kinds
 from gradwire.dtypes import numpy_dtype
 from gradwire.errors import ArgumentError
 
-Rename: TypeAlias = Callable[[str], str | None]
-Slices: TypeAlias = Callable[[str, tuple[int, ...]], Any]
+type Rename = Callable[[str], str | None]
+type Slices = Callable[[str, tuple[int, ...]], Any]
 
 _MOST_NAMES = 3
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import TypeAlias
 
 import numpy as np
 
@@ -12,7 +11,7 @@ from gradwire._tensors.arrays import RawTensor
 from gradwire.dtypes import numpy_dtype
 
 #: The dtype and shape of tensors, by name.
-Kinds: TypeAlias = dict[str, tuple[str, tuple[int, ...]]]
+type Kinds = dict[str, tuple[str, tuple[int, ...]]]
 
 
 class Version(_core.StoredVersion):

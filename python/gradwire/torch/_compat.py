@@ -8,14 +8,12 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
-
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def has_version(needed: str) -> bool:
@@ -323,9 +321,9 @@ def all_values(tensors: Iterable[Any]) -> list[Any]:
     return [t if type(t) in plain and not t.is_complex() else values_of(t) for t in tensors]
 
 
-def no_grad(function: _Function) -> _Function:
+def no_grad[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate like ``torch.no_grad()``, with a type that does not depend on PyTorch's."""
-    decorated: _Function = torch.no_grad()(function)
+    decorated: Function = torch.no_grad()(function)
     return decorated
 
 

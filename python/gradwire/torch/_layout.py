@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -16,7 +16,7 @@ EXCHANGED = {torch.float32, torch.float64, torch.bfloat16, torch.float16}
 REDUCE_SCATTER, ALL_GATHER, ALL_REDUCE = "reduce_scatter", "all_gather", "all_reduce"
 
 Shape = tuple[int, ...]
-Operator: TypeAlias = "dist.ReduceOp | dist.ReduceOp.RedOpType"
+type Operator = dist.ReduceOp | dist.ReduceOp.RedOpType
 
 
 class BucketTensor(NamedTuple):

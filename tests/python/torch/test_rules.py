@@ -26,7 +26,7 @@ from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining as _joining  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
-from torch.distributed.fsdp import (
+from torch.distributed.fsdp import (  # noqa: E402
     FullyShardedDataParallel,
     fully_shard,
 )

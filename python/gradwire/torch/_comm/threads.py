@@ -30,7 +30,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from gradwire import _core
 from gradwire.torch._comm import finalizers, script_end
@@ -42,22 +42,20 @@ _WORKING_S = 60.0  # for one that is not waiting at all, but still at work
 _SETTLE_S = 0.5  # for all threads to finish their current jobs before older exit handlers run
 _SILENT_S = 10.0  # for unfinished tasks, before the exit says what it waits for
 _POLL_S = 0.02
-_Result = TypeVar("_Result")
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 _logger = logging.getLogger("gradwire.torch")
 
 
-class Methods(Generic[_Method]):
+class Methods[Method: Callable[..., Any]]:
     """Bound methods, each of which is dropped with its object."""
 
     def __init__(self) -> None:
-        self._references: dict[object, weakref.WeakMethod[_Method]] = {}
+        self._references: dict[object, weakref.WeakMethod[Method]] = {}
 
-    def add(self, method: _Method) -> None:
+    def add(self, method: Method) -> None:
         key = object()
         self._references[key] = weakref.WeakMethod(method, partial(self._references.pop, key))
 
-    def alive(self) -> list[_Method]:
+    def alive(self) -> list[Method]:
         methods = [reference() for reference in self._references.copy().values()]
         return [method for method in methods if method is not None]
 
@@ -170,9 +168,9 @@ class Worker:
         self._thread: Thread | None = None
         self._lock = threading.RLock()
 
-    def submit(self, function: Callable[..., _Result], *arguments: Any) -> Future[_Result]:
+    def submit[Result](self, function: Callable[..., Result], *arguments: Any) -> Future[Result]:
         """Queue a task. Raises RuntimeError after ``close``, and once the interpreter exits."""
-        future: Future[_Result] = Future()
+        future: Future[Result] = Future()
         with self._lock:
             if self._is_closed or _is_exiting:
                 reason = "it has been closed" if self._is_closed else "the interpreter is exiting"
@@ -206,7 +204,7 @@ def _serve(tasks: queue.SimpleQueue[Callable[[], None] | None]) -> None:
             task()
 
 
-def _fulfill(future: Future[_Result], function: Callable[[], _Result]) -> None:
+def _fulfill[Result](future: Future[Result], function: Callable[[], Result]) -> None:
     try:
         future.set_result(function())
     except BaseException as error:
@@ -214,12 +212,14 @@ def _fulfill(future: Future[_Result], function: Callable[[], _Result]) -> None:
         del future, function  # The error's traceback would form a cycle with them.
 
 
-def call(function: Callable[[], _Result], seconds: float, check: Callable[[], None]) -> _Result:
+def call[Result](
+    function: Callable[[], Result], seconds: float, check: Callable[[], None]
+) -> Result:
     """Make a call that may block for ever on a thread of its own.
 
     check: runs whenever that many seconds have passed, and gives the call up by raising.
     """
-    future: Future[_Result] = Future()
+    future: Future[Result] = Future()
     ended = Latch()
     future.add_done_callback(lambda _: ended.set())
     thread = Thread("gradwire-call", partial(_fulfill, future, function))
@@ -232,7 +232,7 @@ def call(function: Callable[[], _Result], seconds: float, check: Callable[[], No
         del future  # An error's traceback would form a cycle with it.
 
 
-def within(seconds: float, function: Callable[[], _Result]) -> _Result:
+def within[Result](seconds: float, function: Callable[[], Result]) -> Result:
     """Like ``call``, with a time limit. Raises TimeoutError."""
 
     def give_up() -> None:

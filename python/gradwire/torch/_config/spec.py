@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias, TypeVar
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
 
-Spec: TypeAlias = _core.TrainingSpec
-_T = TypeVar("_T")
+Spec = _core.TrainingSpec
 
 
 def describe_spec(text: object) -> _core.SpecInfo:
@@ -25,7 +23,7 @@ def parse_spec(text: object) -> Spec:
     return spec
 
 
-def _read(parse: Callable[[str], _T], text: object) -> _T:
+def _read[T](parse: Callable[[str], T], text: object) -> T:
     if not isinstance(text, str):
         raise ArgumentError(f"spec must be a string, got {text!r}")
     try:

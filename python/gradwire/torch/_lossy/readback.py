@@ -5,16 +5,14 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 
 from gradwire.torch import _compat
 
-Key = TypeVar("Key")
 
-
-class Readback(Generic[Key]):
+class Readback[Key]:
     """The copy begins at once, and has usually arrived long before the next step reads it."""
 
     def __init__(self, tensors: Mapping[Key, torch.Tensor]) -> None:
@@ -54,7 +52,7 @@ class Readback(Generic[Key]):
         return self._parts
 
 
-class Norms(Generic[Key]):
+class Norms[Key]:
     """The norms of some gradients, on their way to the host."""
 
     @_compat.no_grad
@@ -80,7 +78,7 @@ class Norms(Generic[Key]):
         return {name: norm / divisor for name, norm in self._norms.numbers().items()}
 
 
-def by_kind(tensors: Mapping[Key, torch.Tensor]) -> list[dict[Key, torch.Tensor]]:
+def by_kind[Key](tensors: Mapping[Key, torch.Tensor]) -> list[dict[Key, torch.Tensor]]:
     """Group tensors by their device and dtype, since one kernel serves only one of each."""
     groups: dict[object, dict[Key, torch.Tensor]] = defaultdict(dict)
     for key, tensor in tensors.items():

@@ -10,7 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -25,7 +25,6 @@ from gradwire.torch._session.checkpoint import restart
 from gradwire.torch._session.first_rank import warn_of_lost_residuals
 from gradwire.torch._session.padded import unpadded
 
-_Result = TypeVar("_Result")
 _Box = tuple[range, ...]  #: indices of the whole parameter, by dimension
 #: By parameter: its shape, that of the padded shard, and the shard's offsets and sizes.
 Shards = dict[str, tuple[tuple[int, ...], ...]]
@@ -271,9 +270,11 @@ def _shards(
     return shards
 
 
-def _on_all_ranks(work: Callable[[], _Result], group: dist.ProcessGroup | None) -> list[_Result]:
+def _on_all_ranks[Result](
+    work: Callable[[], Result], group: dist.ProcessGroup | None
+) -> list[Result]:
     """Return every rank's result. If one of them fails, all raise."""
-    result: _Result | None = None
+    result: Result | None = None
     failure = None
     try:
         result = work()

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 import torch
 
@@ -40,7 +40,7 @@ class Scale(NamedTuple):
 #: called in the same order on all ranks, so it may use the collective that it is given.
 Average = bool | Callable[[Maximum], Scale]
 #: A flat tensor, or a function that makes it on the host once it can be sent, to bound memory.
-Source: TypeAlias = torch.Tensor | Callable[[], torch.Tensor]
+type Source = torch.Tensor | Callable[[], torch.Tensor]
 
 
 class Stage(enum.Enum):

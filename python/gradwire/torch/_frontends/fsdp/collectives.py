@@ -6,7 +6,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -27,9 +27,9 @@ from gradwire.torch._stats import Counters
 
 ERROR_HINT = "parameters and gradients of this step are not valid"
 Ranks = tuple[int, ...]
-Group: TypeAlias = dist.ProcessGroup
+type Group = dist.ProcessGroup
 #: The uncompressed collective, which takes (output, source, group) and perhaps an operator.
-Plain: TypeAlias = Callable[..., "dist.Work | None"]
+type Plain = Callable[..., dist.Work | None]
 
 
 class Collectives:

@@ -8,13 +8,12 @@ name for them.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from gradwire.torch._compat import values_of
 
-Key = TypeVar("Key")
 #: The tensors that hold a parameter's values: the most precise one first, the parameter last.
 Copies = list[Any]
 
@@ -24,7 +23,7 @@ def follows_parameters(optimizer: Any) -> bool:
     return type(optimizer).__module__.startswith(("torch.", "gradwire.torch._frontends.zero."))
 
 
-def copies_of(optimizer: Any, parameters: Mapping[Key, Any]) -> dict[Key, Copies]:
+def copies_of[Key](optimizer: Any, parameters: Mapping[Key, Any]) -> dict[Key, Copies]:
     """Find the masters in ``optimizer.state``. Call it before changing the parameters."""
     states = {} if follows_parameters(optimizer) else optimizer.state
     equal = {key: _equal_state(p, states.get(p)) for key, p in parameters.items()}
