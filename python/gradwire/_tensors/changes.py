@@ -89,7 +89,7 @@ def written(changes: list[Change]) -> Iterator[None]:
 
 def changed_positions(new: Bytes, old: Bytes, width: int, most: int) -> NDArray[Any] | None:
     """The elements of ``width`` bytes whose bits differ; None if they are more than ``most``."""
-    positions = np.empty(most, np.int32 if new.size // width < 2**31 else np.int64)
+    positions: NDArray[Any] = np.empty(most, np.int32 if new.size // width < 2**31 else np.int64)
     count = _core.changed_positions(new, old, width, positions)
     return None if count is None else positions[:count].copy()
 

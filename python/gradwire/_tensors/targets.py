@@ -71,7 +71,8 @@ class Target:
     def take(self, positions: NDArray[Any]) -> NDArray[Any]:
         """Copy the elements at some positions."""
         if self._memory is not None or not self._is_flat:
-            return np.take(self.elements(self.read()), positions)
+            found: NDArray[Any] = np.take(self.elements(self.read()), positions)
+            return found
         taken: Bytes = self._place().view(-1)[self._at(positions)].cpu().numpy()
         return self.elements(taken)
 

@@ -60,7 +60,7 @@ def _install() -> contextlib.ExitStack:
     undo.callback(register_optimizer_step_post_hook(torch.compiler.disable(_after_step)).remove)
 
     # GradScaler has no hooks, and its first steps overflow before any optimizer has run.
-    scaler_class = torch.amp.GradScaler
+    scaler_class: Any = torch.amp.GradScaler
     original, notify = scaler_class.scale, torch.compiler.disable(_before_scaling)
 
     @functools.wraps(original)
