@@ -4,7 +4,8 @@
 
 file(GLOB gradwire_binding_sources CONFIGURE_DEPENDS python/bindings/*.cc)
 
-find_package(Python 3.10 REQUIRED COMPONENTS Interpreter Development.Module
+# The package requires 3.15. torchft has no wheel beyond 3.13, so its users override that.
+find_package(Python 3.13 REQUIRED COMPONENTS Interpreter Development.Module
              OPTIONAL_COMPONENTS Development.SABIModule)
 execute_process(
   COMMAND ${Python_EXECUTABLE} -m nanobind --cmake_dir

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # scripts/build_wheel.sh FOLDER [cmake arguments] builds a wheel for glibc 2.28 into FOLDER.
-# WHEEL_ARCH is x86_64 or aarch64, by default this machine's. WHEEL_PYTHON is 3.10, 3.11 or the
-# default 3.12, whose wheel serves later releases too.
+# WHEEL_ARCH is x86_64 or aarch64, by default this machine's.
 #
 # Libraries that are not on the manylinux list are linked statically, so auditwheel only checks and
 # tags the wheel. To bundle a shared library, it would move the command away from the plugin and
@@ -11,8 +10,8 @@ folder=$(realpath -m "${1:?usage: scripts/build_wheel.sh FOLDER [cmake arguments
 shift
 cd "$(dirname "$0")/.."
 source scripts/tools.sh
-architecture=${WHEEL_ARCH:-$(uname -m)} version=${WHEEL_PYTHON:-3.12}
-scripts/setup_wheel.sh "$architecture" "$version"
+architecture=${WHEEL_ARCH:-$(uname -m)} version=$(<.python-version)
+scripts/setup_wheel.sh "$architecture"
 tools=$(realpath build/wheel-tools)
 compiler=$tools/$architecture/bin/$architecture-conda-linux-gnu
 export CC=$compiler-gcc CXX=$compiler-g++ PATH=$tools/python-$version/bin:$PATH

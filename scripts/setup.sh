@@ -24,8 +24,7 @@ cd "$(dirname "$0")/.."
 if [ "$(uname)" != Linux ]; then
   cat >&2 <<TEXT
 setup: gradwire needs Linux, and this is $(uname). To try it in a container, run this in the clone:
-  docker run --rm -it -v "\$PWD":/gradwire -w /gradwire debian:12 \\
-    sh -c 'apt-get update && apt-get install --yes make && make demo'
+  docker run --rm -it -v "\$PWD":/gradwire -w /gradwire python:3.15-bookworm make demo
 TEXT
   exit 1
 fi
@@ -117,7 +116,7 @@ has_module() {
 }
 
 has_venv() {
-  has_release .venv/bin/python 3.10 && has_module pip
+  has_release .venv/bin/python 3.15 && has_module pip
 }
 
 needs_venv() {
@@ -128,14 +127,14 @@ needs_venv() {
 is_usable_python() {
   "$1" - >/dev/null 2>&1 <<'PY'
 import ensurepip, os, sys, sysconfig, venv
-assert sys.version_info >= (3, 10)
+assert sys.version_info >= (3, 15)
 assert os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h"))
 PY
 }
 
 find_python() {
   local candidate
-  for candidate in ${SETUP_PYTHON:-${PYTHON:-}} python3 python3.{13,12,11,10} $(type -ap python3); do
+  for candidate in ${SETUP_PYTHON:-${PYTHON:-}} python3 python3.15 $(type -ap python3); do
     if is_usable_python "$candidate"; then
       command -v "$candidate"
       return 0
@@ -153,8 +152,8 @@ take_stock() {
     packages+=(build-essential) lacks_compiler=1
   fi
   if needs_venv && ! has_venv && ! find_python >/dev/null; then
-    lacking+=("Python 3.10 or later, with venv and its headers (PYTHON chooses one)")
-    packages+=(python3 python3-venv python3-dev) lacks_python=1
+    lacking+=("Python 3.15 or later, with venv and its headers (PYTHON chooses one)")
+    lacks_python=1 # Stable distributions have older ones.
   fi
   absent=$(missing_packages "${required[@]}")
   [ -z "$absent" ] || lacking+=("the packages ${absent//$'\n'/ }")
@@ -171,7 +170,7 @@ explain_what_is_lacking() {
     echo "  $(install_command "${missing[@]}")"
   fi
   if [ -n "$lacks_compiler$lacks_python" ]; then
-    echo "Without root, use a conda environment, which also has the C++ libraries:"
+    echo "A conda environment needs no root, and has Python and the C++ libraries:"
     echo "  $conda env create -f environment.yml && $conda activate gradwire"
     [ -z "$lacks_compiler" ] || echo "  $conda install -c conda-forge cxx-compiler"
   fi
@@ -234,16 +233,16 @@ if [ "${#wanted[@]}" -gt 0 ]; then
   if ! has_module torch; then
     echo "setup: downloading PyTorch, which may take a minute"
     if ! "${install[@]}" --no-deps --retries 0 --timeout 10 \
-      --index-url https://download.pytorch.org/whl/cpu torch==2.13.0 2>/dev/null &&
-      ! "${install[@]}" --no-deps torch==2.13.0+cpu 2>/dev/null; then
+      --index-url https://download.pytorch.org/whl/cpu torch==2.16.0 2>/dev/null &&
+      ! "${install[@]}" --no-deps torch==2.16.0+cpu 2>/dev/null; then
       echo "setup: neither download.pytorch.org nor pip's own index supplied PyTorch's CPU build."
-      echo "setup: installing the CUDA build instead, which takes 4.8 GB and works without a GPU."
+      echo "setup: installing the CUDA build instead, which takes 5.5 GB and works without a GPU."
       echo "setup: to avoid that, press Ctrl-C, install a CPU build into .venv, and run make again."
-      "${install[@]}" --no-deps torch==2.13.0
+      "${install[@]}" --no-deps torch==2.16.0
     fi
     echo "setup: installing the other packages"
   fi
-  "${install[@]}" 'scikit-build-core>=0.11' 'nanobind>=2.4'
+  "${install[@]}" 'scikit-build-core>=1.2' 'nanobind>=3.1'
   # Only a link to python/ and the metadata: scripts/build.sh builds the extension.
   "${install[@]}" --no-build-isolation --config-settings=wheel.cmake=false \
     --config-settings=wheel.py-api=py3 --config-settings=editable.mode=inplace \
@@ -255,10 +254,10 @@ if [ "${#wanted[@]}" -gt 0 ]; then
 fi
 
 # Beside .venv, where Accelerate and the Trainer would import it at every start.
-if [ -n "${deepspeed:-}" ] && ! compgen -G 'build/deepspeed/deepspeed-0.20.3*-info' >/dev/null; then
+if [ -n "${deepspeed:-}" ] && ! compgen -G 'build/deepspeed/deepspeed-0.20.4*-info' >/dev/null; then
   "${install[@]}" msgpack psutil pydantic tqdm
   DS_BUILD_OPS=0 DS_ACCELERATOR=cpu "${install[@]}" --no-deps --upgrade --target build/deepspeed \
-    deepspeed==0.20.3 einops hjson py-cpuinfo
+    deepspeed==0.20.4 einops hjson py-cpuinfo
 fi
 
 if [ -n "${peers:-}" ]; then

@@ -1,17 +1,14 @@
 #!/usr/bin/env bash
 # Makes build/venv-cuda, which has the CUDA build of PyTorch (5.5 GB) and the frameworks that run on
 # it, and compiles the stand-in for it. With GRADWIRE_CI_CACHE the environment is kept there, and
-# serves every clone on the machine. CUDA_TORCH=2.14.1 chooses another release of PyTorch, which gets
-# build/venv-cuda-2.14.1; testbed/cuda/run.sh reads that variable too.
+# serves every clone on the machine.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-suffix=${CUDA_TORCH:+-$CUDA_TORCH}
-link=build/venv-cuda$suffix
+link=build/venv-cuda
 venv=${GRADWIRE_CI_CACHE:-$PWD/build}/${link#build/}
-mapfile -t packages < <(sed "/^#/d; ${CUDA_TORCH:+s/^torch==.*/torch==$CUDA_TORCH/}" \
-  testbed/cuda/requirements.txt)
+mapfile -t packages < <(sed '/^#/d' testbed/cuda/requirements.txt)
 # These stay beside the others, because Accelerate would import them at every start.
-optional=(peft==0.22.0 deepspeed==0.20.3 einops hjson py-cpuinfo)
+optional=(peft==0.22.0 deepspeed==0.20.4 einops hjson py-cpuinfo)
 
 scripts/setup_nccl.sh
 mkdir -p "$(dirname "$venv")"
@@ -31,7 +28,7 @@ if [ ! -e "$link" ] && ! is_current "$venv"; then
 fi
 [ -e "$link" ] || ln -s "$venv" "$link"
 
-library=build/nccl/operators$suffix
+library=build/nccl/operators
 state+=$(cksum scripts/setup_cuda.sh testbed/cuda/operators/* testbed/cuda/runtime/{pointer,stream}.h)
 if [ "$(cat $library.sources 2>/dev/null)" != "$state" ]; then
   echo "setup: compiling PyTorch's operators for the CUDA stand-in"

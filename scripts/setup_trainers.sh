@@ -3,7 +3,7 @@
 # get a folder of their own, so that other jobs do not import them or their dependencies.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-venv=build/venv-cuda${CUDA_TORCH:+-$CUDA_TORCH}
+venv=build/venv-cuda
 # These would bring another PyTorch with their dependencies.
 trainers=(megatron-core==0.16.1 torchtitan==0.2.2 torchdata==0.11.0)
 dependencies=(datasets einops pillow tabulate tensorboard tyro)

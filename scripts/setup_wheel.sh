@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# scripts/setup_wheel.sh ARCHITECTURE PYTHON [LATER_PYTHON] installs what builds a wheel into
+# scripts/setup_wheel.sh ARCHITECTURE [--runtime] installs what builds a wheel into
 # build/wheel-tools, and needs micromamba but no root. With GRADWIRE_CI_CACHE the tools are kept
 # there, and serve every clone on the machine.
 #   ARCHITECTURE/     GCC and glibc 2.28 for x86_64 or aarch64, from conda-forge
-#   python-PYTHON/    that Python, with the packages that build and audit a wheel
+#   python-*/         Python, with the packages that build and audit a wheel
 #   sources/          the C and C++ libraries, on Debian; elsewhere CMake downloads them
-#   run-*/            the later Python for that architecture, on which the wheel is tested
+#   run-*/            with --runtime, Python for that architecture, on which the wheel is tested
 set -euo pipefail
-architecture=$1 python=$2 later_python=${3:-}
 cd "$(dirname "$0")/.."
+architecture=$1 runtime=${2:-} python=$(<.python-version)
 case $architecture in
   x86_64) platform=linux-64 ;;
   aarch64) platform=linux-aarch64 ;;
@@ -48,11 +48,11 @@ install_compiler() {
 install_python() {
   create "$1" "python=$python" pip
   "$1/bin/python" -m pip --disable-pip-version-check --quiet install --root-user-action=ignore \
-    'auditwheel>=6.8' 'scikit-build-core>=0.11' 'nanobind>=2.4' cmake ninja
+    'auditwheel>=6.8' 'scikit-build-core>=1.2' 'nanobind>=3.1' cmake ninja
 }
 
-install_later_python() { # NumPy needs libstdc++.
-  create "$1" --platform $platform --no-pyc "python=$later_python" libstdcxx
+install_runtime() { # NumPy needs libstdc++.
+  create "$1" --platform $platform --no-pyc "python=$python" libstdcxx
 }
 
 install_sources() {
@@ -65,4 +65,4 @@ once "python-$python" install_python
 if grep -qsE '^1[2-9]\.' /etc/debian_version && command -v dpkg-source >/dev/null; then
   once sources install_sources
 fi
-[ -z "$later_python" ] || once "run-$architecture-$later_python" install_later_python
+[ -z "$runtime" ] || once "run-$architecture-$python" install_runtime

@@ -9,11 +9,10 @@ else
   manager=
 fi
 
-# These are the names in the RHEL 9 family, whose own python3 is too old. Several are in the
-# repositories CRB and EPEL. Packages that are not listed are left to the user.
+# These are the names in the RHEL 9 family. Several are in the repositories CRB and EPEL.
+# Packages that are not listed are left to the user.
 declare -A rpm_names=(
   [build-essential]='gcc-c++ libstdc++-static' [make]=make [cmake]=cmake [ninja-build]=ninja-build
-  [python3]=python3.12 [python3-dev]=python3.12-devel
   [libxxhash-dev]=xxhash-devel [libfmt-dev]=fmt-devel [nlohmann-json3-dev]=json-devel
   [libzstd-dev]=libzstd-devel [zlib1g-dev]=zlib-devel [libcli11-dev]=cli11-devel
   [libzip-dev]=libzip-devel [libgtest-dev]=gtest-devel [libgmock-dev]=gmock-devel

@@ -4,14 +4,17 @@ set -uo pipefail
 cd "$(dirname "$0")/.."
 export OMP_NUM_THREADS=1
 unset PYTHONDONTWRITEBYTECODE
-pytest=(build/venv-federated/bin/python -m pytest -p no:cacheprovider -p no:hypothesispytest)
-deployment=tests/federated/test_flower_deployment.py
+pytest=(-m pytest -p no:cacheprovider -p no:hypothesispytest)
+deployment=tests/federated/test_flower_deployment.py torchft=tests/federated/test_torchft.py
 log=build/pytest-federated.log
 failed=0
 
-"${pytest[@]}" tests/federated --ignore "$deployment" >"$log" 2>&1 &
+{
+  build/venv-federated/bin/python "${pytest[@]}" tests/federated --ignore={$deployment,$torchft} || failed=1
+  build/venv-torchft/bin/python "${pytest[@]}" $torchft && exit "$failed"
+} >"$log" 2>&1 &
 rest=$!
-"${pytest[@]}" "$deployment" || failed=1
+build/venv-federated/bin/python "${pytest[@]}" $deployment || failed=1
 wait "$rest" || failed=1
 cat "$log"
 exit "$failed"

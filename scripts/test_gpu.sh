@@ -22,7 +22,7 @@ if count < 2:
     sys.exit(
         f"test-gpu needs 2 {kind} devices (4 for all scenarios), but PyTorch {torch.__version__} "
         f"finds {count}. If this machine has them, install a build of PyTorch for them into .venv. "
-        "PyPI's CUDA build takes 4.8 GB, and `make test` works with it too."
+        "PyPI's CUDA build takes 5.5 GB, and `make test` works with it too."
     )
 PYTHON
 mapfile -t files < <(grep -rlE 'import accelerator|from accelerator|torch\.cuda\.' \

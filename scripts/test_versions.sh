@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # scripts/test_versions.sh [VERSION...] [-- pytest arguments] runs the training tests on other
-# releases of PyTorch: by default the oldest for DDP, the oldest for FSDP2, and the newest.
+# releases of PyTorch: by default the oldest that gradwire supports, and the newest.
 # Each gets an environment in build/ on top of .venv, of up to 6 GB with its CUDA libraries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -11,7 +11,7 @@ unset PYTHONDONTWRITEBYTECODE # every rank would recompile PyTorch
 versions=()
 while [ $# -gt 0 ] && [ "$1" != -- ]; do versions+=("$1") && shift; done
 [ $# -eq 0 ] || shift
-[ ${#versions[@]} -gt 0 ] || versions=(2.2 2.9 newest)
+[ ${#versions[@]} -gt 0 ] || versions=(2.15 newest)
 [ $# -gt 0 ] || set -- --numprocesses "$workers" --maxprocesses 6 --dist loadfile tests/python/torch
 
 site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
@@ -19,7 +19,6 @@ site_packages() { "$1/bin/python" -c 'import sysconfig; print(sysconfig.get_path
 prepare() {
   local venv=$1 version=$2 packages=("torch==$2.*")
   [ "$version" != newest ] || packages=(--upgrade torch)
-  [ "$version" != 2.2 ] || packages+=('numpy<2' ml_dtypes) # it was built before NumPy 2
   [ -d "$venv" ] || .venv/bin/python -m venv --without-pip "$venv"
   rm -f "$(site_packages "$venv")/base.pth" # or pip would take the PyTorch of .venv
   .venv/bin/python -m pip --python "$venv/bin/python" --disable-pip-version-check --quiet \

@@ -1,26 +1,26 @@
 #!/usr/bin/env bash
 # scripts/test_wheel.sh builds the wheel of `make wheel`, and uses it in a root that has nothing but
-# glibc 2.28 and a later Python. With WHEEL_ARCH=aarch64 that runs under emulation. It then trains
-# with a wheel for the Python of .venv, which has PyTorch. It needs `scripts/setup.sh wheel`.
+# glibc 2.28 and Python. With WHEEL_ARCH=aarch64 that runs under emulation. It then trains with the
+# wheel and the PyTorch of .venv. It needs `scripts/setup.sh wheel`.
 # With WHEEL_MODEL=pretrained, the README's first command fine-tunes DistilGPT2 on 2 x 2 ranks.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-root=$PWD architecture=${WHEEL_ARCH:-$(uname -m)} later_python=3.14
+root=$PWD architecture=${WHEEL_ARCH:-$(uname -m)} python=$(<.python-version)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 pip=("$root/.venv/bin/python" -m pip --disable-pip-version-check --quiet)
 
-WHEEL_PYTHON=3.12 scripts/build_wheel.sh "$work"
-scripts/setup_wheel.sh "$architecture" 3.12 $later_python
+scripts/build_wheel.sh "$work"
+scripts/setup_wheel.sh "$architecture" --runtime
 tools=$(realpath build/wheel-tools)
-runtime=$tools/run-$architecture-$later_python
+runtime=$tools/run-$architecture-$python
 cp tests/wheel_{plugin,training}.py "$work"
 cp tests/data/gpt-bf16-mid-r0.safetensors "$work/sample.safetensors"
 cd "$work"
 
-"${pip[@]}" install --no-compile --target "a target" --python-version $later_python \
+"${pip[@]}" install --no-compile --target "a target" --python-version $python \
   --only-binary :all: --platform "manylinux_2_28_$architecture" \
-  gradwire-*-cp312-abi3-manylinux_2_28_"$architecture".whl
+  gradwire-*-cp315-abi3-manylinux_2_28_"$architecture".whl
 test -f "a target"/gradwire-*.dist-info/licenses/THIRD_PARTY_NOTICES
 if readelf --dynamic "a target"/{bin/gradwire,gradwire/*.so,libexec/*/*.so} | grep PATH; then
   echo "test-wheel: the wheel searches folders of the machine that built it" >&2
@@ -52,10 +52,8 @@ on_old_glibc "$command" nccl --force -- "${emulator[@]}" "$runtime/bin/python" w
 [ -z "${emulator:-}" ] || exit 0
 on_old_glibc "$runtime/bin/python" -m gradwire --version
 
-version=$("$root/.venv/bin/python" -c 'import sys; print(f"3.{min(sys.version_info.minor, 12)}")')
-WHEEL_PYTHON=$version "$root/scripts/build_wheel.sh" "$work/native"
 "$root/.venv/bin/python" -m venv --without-pip env
-"${pip[@]}" --python env/bin/python install --no-compile native/gradwire-*.whl
+"${pip[@]}" --python env/bin/python install --no-compile gradwire-*.whl
 
 # The wheel's command finds the wheel's plugin, and the loader accepts it under NCCL's name for it.
 env/bin/gradwire nccl --force -- env/bin/python -c '

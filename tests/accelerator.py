@@ -34,8 +34,6 @@ def run(scenario, world, *arguments, backend=None):
     assert re.search("device|accelerator|gpu", name), "`make test-gpu` selects tests by these words"
     if REAL:
         _require_devices(world)
-    elif torch.__version__ < "2.13" or torch.accelerator.current_accelerator():
-        pytest.skip("the simulated device needs a CPU build of PyTorch 2.13 or later")
     else:
         build.library()
     place = scenario.__code__.co_filename, scenario.__name__

@@ -13,14 +13,13 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    container: debian:12
+    container: python:3.15-bookworm
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         target: [test, lint]
     steps:
-      - run: apt-get update && apt-get install --yes ca-certificates git make
       - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make ${{ matrix.target }}

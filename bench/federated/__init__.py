@@ -1,1 +1,1 @@
-"""Benchmarks of the Flower and torchft integrations; they run in build/venv-federated."""
+"""Benchmarks of Flower and torchft, in the environments of scripts/setup_federated.sh."""

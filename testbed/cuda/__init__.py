@@ -3,17 +3,15 @@
 `runtime` has CUDA's functions, `kernels` has NCCL's kernels, and `operators` has PyTorch's.
 """
 
-import os
 import subprocess
 from importlib import metadata
 from pathlib import Path
 
 from testbed import ROOT
 
-_SUFFIX = f"-{release}" if (release := os.environ.get("CUDA_TORCH")) else ""
 RUNTIME = ROOT / "build/nccl/libcuda.so.1"
-OPERATORS = ROOT / f"build/nccl/operators{_SUFFIX}.so"
-_VENV = ROOT / f"build/venv-cuda{_SUFFIX}"
+OPERATORS = ROOT / "build/nccl/operators.so"
+_VENV = ROOT / "build/venv-cuda"
 #: DeepSpeed and PEFT are here.
 OPTIONAL_PACKAGES = str(_VENV / "optional")
 #: Megatron-Core and torchtitan are here.

@@ -7,7 +7,7 @@ package=$root/python command=$root/build/release
 if [ -n "${GRADWIRE_PREFIX:-}" ]; then
   package=$(echo "$GRADWIRE_PREFIX"/lib/python*/site-packages) command=$GRADWIRE_PREFIX/bin
 fi
-export PATH=$root/build/venv-cuda${CUDA_TORCH:+-$CUDA_TORCH}/bin:$command:$PATH
+export PATH=$root/build/venv-cuda/bin:$command:$PATH
 export PYTHONPATH=$root/testbed/cuda/site:$package:$root${PYTHONPATH:+:$PYTHONPATH}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 export USE_HUB_KERNELS=NO # Transformers would download CUDA kernels, which cannot run here.

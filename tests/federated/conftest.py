@@ -1,4 +1,4 @@
-"""These tests run in build/venv-federated: `make test-federated`."""
+"""These tests run in the environments of `make test-federated`."""
 
 import os
 

@@ -48,7 +48,7 @@ MPI = {"mpi", "mpi-pages", "cuda-mpi"}
 FROM_SOURCES = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich"}
 WITH_INPUTS = CPP | MPI | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
-EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "cuda-old", "versions", "last-release"}
+EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "versions", "last-release"}
 EXHAUSTIVE |= {"fuzz", "bench", "demo"}
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 

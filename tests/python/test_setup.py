@@ -20,7 +20,7 @@ case " $ABSENT " in *" $name "*) grep -qsx -- "$name" installed || exit 1 ;; esa
 """
 PYTHON = """
 case "$*" in
-  --version) echo Python 3.11.2 ;;
+  --version) echo Python 3.15.1 ;;
   "-m venv .venv") mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
   *"cmake>="*) printf '#!/bin/sh\\necho cmake version 4.1.0' >.venv/bin/cmake
     chmod +x .venv/bin/cmake ;;
@@ -35,7 +35,7 @@ RHEL = {
     "rpm": IS_INSTALLED,
     "dnf": INSTALL.format(on_unavailable=":"),
     "python3": PYTHON.format(is_usable="exit 1"),
-    "python3.12": PYTHON.format(is_usable="grep -qsx python3.12-devel installed"),
+    "python3.15": PYTHON.format(is_usable=":"),
 }
 ROOT_ACCOUNT = {"id": "echo 0"}
 SUDO_WITHOUT_PASSWORD = {"sudo": '[ "$1" != -n ] || shift; exec "$@"'}
@@ -157,7 +157,7 @@ def test_the_size_of_the_cuda_build_is_named_before_it_is_installed(tmp_path, un
     system = System(tmp_path, DEBIAN | {"python3": pip + PYTHON.format(is_usable=":")})
     system.set_up("demo")
     before, _ = system.out.split("pip installs PyTorch")
-    assert ("CUDA build instead, which takes 4.8 GB" in before) == warns
+    assert ("CUDA build instead, which takes 5.5 GB" in before) == warns
 
 
 def test_the_build_uses_the_cmake_from_pypi(tmp_path):
@@ -170,25 +170,25 @@ def test_the_build_uses_the_cmake_from_pypi(tmp_path):
 @pytest.mark.parametrize(
     ("stubs", "absent", "command"),
     [
-        (DEBIAN, "build-essential python3-dev", "sudo apt-get install"),
-        (RHEL, "gcc-c++ python3.12-devel", "sudo dnf install --setopt=strict=0"),
+        (DEBIAN, "build-essential", "sudo apt-get install"),
+        (RHEL, "gcc-c++", "sudo dnf install --setopt=strict=0"),
         ({}, "", "conda install -c conda-forge"),
     ],
 )
 def test_one_message_names_all_that_is_required(tmp_path, stubs, absent, command):
-    system = System(tmp_path, stubs | {"c++": "exit 1", "python3": None})
+    system = System(tmp_path, stubs | {"c++": "exit 1", "python3": None, "python3.15": None})
     system.set_up("demo", code=1, ABSENT=absent)
-    for part in ("GCC 11", "Python 3.10", f"{command} {absent}", "env create -f environment.yml"):
+    for part in ("GCC 11", "Python 3.15", f"{command} {absent}", "env create -f environment.yml"):
         assert part in system.err
     assert system.out == ""
     assert not (tmp_path / ".venv").exists()
 
 
-def test_root_gets_a_newer_python_than_that_of_rhel_9(tmp_path):
+def test_a_newer_python_is_found_beside_that_of_rhel_9(tmp_path):
     system = System(tmp_path, RHEL | ROOT_ACCOUNT)
-    system.set_up("test", ABSENT="python3.12-devel libzstd-devel ccache", UNAVAILABLE="ccache")
-    assert {"python3.12-devel", "libzstd-devel"} <= system.installed()
-    assert "python3.12 -m venv .venv" in system.calls
+    system.set_up("test", ABSENT="libzstd-devel ccache", UNAVAILABLE="ccache")
+    assert "libzstd-devel" in system.installed()
+    assert "python3.15 -m venv .venv" in system.calls
 
 
 def test_make_passes_on_the_choice_of_python(tmp_path):
