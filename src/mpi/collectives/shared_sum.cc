@@ -62,7 +62,6 @@ SharedLayout::Queue& SharedSum::queue_of(unsigned rank) const {
   return context_->communicator->layout_of(rank).queues[halves_ == Halves::results ? 1 : 0];
 }
 
-/// A rank's slot for itself holds its result.
 std::uint8_t* SharedSum::slot(unsigned rank, std::uint64_t round, unsigned owner) const {
   const std::size_t half = (turns_->rounds + round) % kStagedRounds;
   return &queue_of(rank).area[(half * ranks_ + owner) * slot_bytes_];
@@ -110,23 +109,27 @@ bool SharedSum::meet() {
   return true;
 }
 
+/// Works on so many bytes of `terms_` and `outputs_`, which are given by rank.
+void SharedSum::serve(std::size_t offset, std::size_t bytes) {
+  std::swap(outputs_.front(), outputs_[own_]);
+  if (halves_ != Halves::results) {
+    addition_(offset, terms_, bytes,
+              std::span(outputs_).first(halves_ == Halves::sums ? 1 : ranks_));
+    return;
+  }
+  for (std::uint8_t* const output : std::span(outputs_).subspan(1))
+    std::copy_n(terms_[own_], bytes, output);
+}
+
 bool SharedSum::work_in_place() {
   if (summed_ > 0) {
     if (have_all(&Queue::summed, 1)) finish();
     return is_done();
   }
   const auto work = [&](std::size_t offset, std::size_t /*at*/, std::size_t bytes) {
-    for (unsigned rank = 0; rank < ranks_; ++rank) {
-      terms_[rank] = shared_[rank] + offset;
-      outputs_[rank] = shared_[(own_ + rank) % ranks_] + offset;
-    }
-    if (halves_ != Halves::results) {
-      addition_(offset, terms_, bytes,
-                std::span(outputs_).first(halves_ == Halves::sums ? 1 : ranks_));
-      return;
-    }
-    for (std::uint8_t* const output : std::span(outputs_).subspan(1))
-      std::copy_n(terms_[own_], bytes, output);
+    for (unsigned rank = 0; rank < ranks_; ++rank)
+      terms_[rank] = outputs_[rank] = shared_[rank] + offset;
+    serve(offset, bytes);
   };
   ownership_->for_each(own_, worked_bytes_, kBytesInPlace, work);
   worked_bytes_ += kBytesInPlace;
@@ -149,14 +152,11 @@ void SharedSum::stage() {
 
 void SharedSum::sum() {
   const auto work = [&](std::size_t offset, std::size_t at, std::size_t bytes) {
-    const std::array outputs{&buffers_.out[offset], slot(own_, summed_, own_) + at};
-    if (halves_ == Halves::results) {
-      std::copy_n(outputs[0], bytes, outputs[1]);
-      return;
-    }
     for (unsigned rank = 0; rank < ranks_; ++rank)
-      terms_[rank] = rank == own_ ? &buffers_.in[offset] : slot(rank, summed_, own_) + at;
-    addition_(offset, terms_, bytes, std::span(outputs).first(halves_ == Halves::sums ? 1 : 2));
+      terms_[rank] = outputs_[rank] = slot(rank, summed_, own_) + at;
+    terms_[own_] = &buffers_.in[offset];
+    outputs_[own_] = &buffers_.out[offset];
+    serve(offset, bytes);
   };
   ownership_->for_each(own_, summed_ * slot_bytes_, slot_bytes_, work);
   queue_of(own_).summed.store(turns_->rounds + ++summed_, std::memory_order_release);
@@ -165,7 +165,7 @@ void SharedSum::sum() {
 void SharedSum::collect() {
   for (unsigned owner = 0; owner < ranks_ && halves_ != Halves::sums; ++owner) {
     if (owner == own_) continue;
-    const std::uint8_t* const from = slot(owner, collected_, owner);
+    const std::uint8_t* const from = slot(own_, collected_, owner);
     ownership_->for_each(owner, collected_ * slot_bytes_, slot_bytes_,
                          [&](std::size_t offset, std::size_t at, std::size_t bytes) {
                            std::copy_n(from + at, bytes, &buffers_.out[offset]);

@@ -5,11 +5,13 @@
 // pass through each rank's small area, which stays in the cache. In a round, a rank
 //
 //   1. copies a piece of each other owner's stretches to its area, and counts the round as staged;
-//   2. once all have, adds its own piece, copies the result there, and counts it as summed;
-//   3. once all have, collects their results.
+//   2. once all have, adds its own piece, puts the result where it found their terms, and counts it
+//      as summed;
+//   3. once all have, collects their results from its own area.
 //
-// The area holds two rounds. A rank stages one only after it has collected the one before the last,
-// so the two counters also tell when a slot is free again.
+// So a cache line moves between cores twice, and not four times as with separate places for
+// results. The area holds two rounds. A rank stages one only after it has collected the one before
+// the last, so the two counters also tell when a slot is free again.
 #pragma once
 
 #include "mpi/collectives/addition.h"
@@ -60,6 +62,7 @@ class SharedSum final : public Collective {
   bool have_all(std::atomic<std::uint64_t> Queue::* counter, std::uint64_t rounds) const;
   void announce();
   bool meet();
+  void serve(std::size_t offset, std::size_t bytes);
   bool work_in_place();
   bool work_in_rounds();
   void stage();

@@ -1,4 +1,5 @@
-// The segment through which a rank talks to the others on its node. Only its owner writes to it.
+// The segment through which a rank talks to the others on its node. Only its owner writes to it,
+// except that the others put their results into its area.
 //
 // A counter is stored with release order after the data that it announces, and loaded with acquire
 // order before that data. Each has cache lines of its own.
