@@ -128,7 +128,7 @@ TEST(AveragerReplicas, LargeCountersMustBeEqual) {
 
 TEST(AveragerReplicas, BuffersFollowRank0AndTravelOnlyWhenTheyChange) {
   GradientAverager averager(MPI_COMM_WORLD, "lossless", small_model());
-  const std::size_t large = 1000000;
+  const std::size_t large = 1050000;
   const Bytes constant = bytes_from(world_rank(), large);
   std::vector<std::int64_t> sends;
   for (unsigned step = 0; step < 4; ++step) {
@@ -148,7 +148,7 @@ TEST(AveragerReplicas, BuffersFollowRank0AndTravelOnlyWhenTheyChange) {
     EXPECT_TRUE(std::ranges::equal(averager.buffer(0), bytes_from(0, large)));
     EXPECT_TRUE(std::ranges::equal(averager.buffer(1), bytes_from(step, std::size_t{10} * step)));
   }
-  // The constant buffer takes 17 messages of 60 KiB.
+  // The constant buffer takes 17 messages of 63 KiB.
   EXPECT_TRUE(world_rank() != 0 || world_size() == 1 || sends[0] - sends[1] >= 16);
   EXPECT_THROW(averager.buffer(2), Error);
 }

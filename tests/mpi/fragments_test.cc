@@ -12,7 +12,7 @@
 namespace gradwire::testing {
 namespace {
 
-constexpr std::size_t kFragment = 60U << 10U;  ///< docs/spec/exchange-protocol.md 7
+constexpr std::size_t kFragment = 63U << 10U;  ///< docs/spec/exchange-protocol.md 7
 
 /// These put each rank on its own node, all on one, and several on each in two arrangements.
 using Placement = unsigned (*)(unsigned rank);

@@ -3,10 +3,13 @@
 
 #include <algorithm>
 #include <cstdlib>
+#include <numeric>
 #include <random>
+#include <thread>
 
 #include "fake_interfaces.h"
 #include "labeled_comm.h"
+#include "mpi/collectives/direct_allreduce.h"
 #include "mpi/transport/communicator.h"
 #include "mpi_testing.h"
 
@@ -125,6 +128,48 @@ TEST_F(Networks, DecideOnEachRankWhetherItSendsFragments) {
     LossyBucket bucket(state, 0, DType::f32, tensors);
     mpi::allreduce(bucket, values.data(), comm.get());
   });
+}
+
+/// Sums without a vote, as if the ranks had measured that link, and counts the messages to each
+/// peer.
+std::size_t messages_of_direct_sum(const mpi::Communicator& communicator, const mpi::Link& link,
+                                   bool is_lone) {
+  Problem problem(DType::f32, std::uint64_t{70001} * world_size(), {}, 73);
+  ExchangeStats stats;
+  mpi::Context context(communicator);
+  context.link = link;
+  context.is_lone = is_lone;
+  context.is_confirmed = true;
+  context.stats = &stats;
+  std::vector<unsigned> ranks(world_size());
+  std::iota(ranks.begin(), ranks.end(), 0U);
+  const mpi::Addition addition{
+      .rule = {.dtype = DType::f32, .order = SumOrder::rank, .world = world_size(), .mean = false},
+  };
+  mpi::DirectAllreduce sum(context, context.take_tags(), addition, ranks,
+                           mpi::Buffers::in_place(problem.input), mpi::Route::automatic);
+  const std::size_t before = interposed().uncoded_sends;
+  while (!sum.is_done())
+    if (!sum.progress()) std::this_thread::yield();
+  EXPECT_TRUE(problem.input == problem.expected);
+  return (interposed().uncoded_sends - before) / (world_size() - 1);
+}
+
+TEST_F(Networks, CarryWholeSharesOfALoneSumIfTheyAreFastAndShort) {
+  if (world_size() == 1) GTEST_SKIP();
+  const FakeInterfaces fake(eth0_and({}));
+  const LabeledComm comm(std::to_string(world_rank()));
+  mpi::Communicator communicator(comm.get(), 0);
+  while (!communicator.is_connected())
+    if (!communicator.connect()) std::this_thread::yield();
+  const mpi::Link fast{.byte_s = 3e-10, .trip_s = 1e-5};
+  const mpi::Link slow{.byte_s = 2e-9, .trip_s = 1e-5};
+  const mpi::Link distant{.byte_s = 3e-10, .trip_s = 1e-3};
+  // A share has five fragments, and travels to its owner and back.
+  EXPECT_EQ(messages_of_direct_sum(communicator, fast, true), 2U);
+  EXPECT_EQ(messages_of_direct_sum(communicator, fast, false), 10U);
+  EXPECT_EQ(messages_of_direct_sum(communicator, slow, true), 10U);
+  EXPECT_GE(messages_of_direct_sum(communicator, distant, true), 9U);  // Two ranks gather it.
 }
 
 }  // namespace

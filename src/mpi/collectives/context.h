@@ -64,6 +64,8 @@ struct Context {
   std::uint64_t signature = 0;
   /// The opening vote has shown that all ranks make the same call.
   bool is_confirmed = false;
+  /// One all-reduce has the links to itself. All ranks agree on this.
+  bool is_lone = false;
   unsigned tags = 0;
   ExchangeStats* stats = nullptr;
 };

@@ -33,6 +33,15 @@ bool is_better_gathered(const Link& link, std::size_t bytes) {
          kAddingByteS * static_cast<double>(bytes) < std::max(link.trip_s, kLeastTripS);
 }
 
+/// Fragments keep both directions of a link busy, but each costs a system call and a copy. On a
+/// short link of over 10 Gbit/s that weighs more, until the scratch memory outgrows the cache.
+bool is_better_whole(const Link& link, std::size_t bytes, std::size_t share_bytes) {
+  constexpr double kSlowestByteS = 7.5e-10;
+  constexpr double kLongestTripS = 1e-4;
+  return link.byte_s > 0 && link.byte_s < kSlowestByteS && link.trip_s < kLongestTripS &&
+         share_bytes > 2 * kFragmentBytes && bytes <= kLargestWindow;
+}
+
 }  // namespace
 
 DirectAllreduce::DirectAllreduce(Context& context, int tags, const Addition& addition,
@@ -53,7 +62,11 @@ DirectAllreduce::DirectAllreduce(Context& context, int tags, const Addition& add
   if (bytes == 0) return;
   share_bytes_ =
       gathers_ ? bytes : parts_of(bytes, parties_.size() * kDirectAlignment) * kDirectAlignment;
-  piece_bytes_ = std::min(share_bytes_, parts_of(kRoundFragments, peers) * kFragmentBytes);
+  is_whole_ = context.is_lone && route == Route::automatic &&
+              is_better_whole(context.link, bytes, share_bytes_);
+  piece_bytes_ = is_whole_
+                     ? share_bytes_
+                     : std::min(share_bytes_, parts_of(kRoundFragments, peers) * kFragmentBytes);
   rounds_ = parts_of(share_bytes_, piece_bytes_);
   const std::size_t scratch_bytes = std::min(window_of(context.link), kLargestScratch);
   depth_ = std::min(rounds_, std::max<std::size_t>(scratch_bytes / (peers * piece_bytes_), 2));
@@ -76,7 +89,7 @@ std::uint8_t* DirectAllreduce::scratch_of(std::size_t party, std::size_t round) 
 /// Each rank begins with its successor, so that they do not all send to the same one at once.
 void DirectAllreduce::send_terms() {
   const std::size_t round = added_ + sends_.size();
-  Batch* const batch = sends_.emplace_back(context_->posted.open());
+  Batch* const batch = sends_.emplace_back(context_->posted.open(is_whole_));
   for (std::size_t k = 1; k < parties_.size(); ++k) {
     const std::size_t party = (own_ + k) % parties_.size();
     const auto [offset, bytes] = piece_of(party, round);
@@ -87,7 +100,7 @@ void DirectAllreduce::send_terms() {
 
 void DirectAllreduce::receive_terms() {
   const std::size_t round = added_ + receives_.size();
-  Batch* const batch = receives_.emplace_back(context_->posted.open());
+  Batch* const batch = receives_.emplace_back(context_->posted.open(is_whole_));
   const std::size_t bytes = piece_of(own_, round).second;
   for (std::size_t party = 0; party < parties_.size(); ++party) {
     if (party != own_)
@@ -103,7 +116,7 @@ void DirectAllreduce::add() {
     terms_[party] = party == own_ ? own.in.data() : scratch_of(party, added_);
   addition_(offset, terms_, bytes, std::array{own.out.data()});
   if (gathers_) return;
-  Batch* const batch = results_.emplace_back(context_->posted.open());
+  Batch* const batch = results_.emplace_back(context_->posted.open(is_whole_));
   for (std::size_t k = 1; k < parties_.size(); ++k) {
     const std::size_t party = (own_ + k) % parties_.size();
     const auto [begin, size] = piece_of(party, added_);

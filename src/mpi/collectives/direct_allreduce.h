@@ -40,6 +40,7 @@ class DirectAllreduce final : public Collective {
   std::size_t own_;  ///< This rank is that one of them.
   Buffers buffers_;
   bool gathers_;
+  bool is_whole_ = false;  ///< Each share travels as one message.
   std::size_t share_bytes_ = 0;
   std::size_t piece_bytes_ = 0;
   std::size_t rounds_ = 0;

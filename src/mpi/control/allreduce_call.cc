@@ -173,6 +173,7 @@ Transaction::Proposal AllreduceCall::propose() {
   const std::vector<AllreducePlan>& runs = plan().runs;
   counters().algorithm = runs.front().algorithm(codes_);
   proposal.closing_words = runs.size() > 1 || runs.front().may_fail(codes_) ? 1 : 0;
+  context().is_lone = runs.size() == 1 && communicator.topology().is_flat();
   supply();  // What the first run allocates can still refuse the call.
   return proposal;
 }

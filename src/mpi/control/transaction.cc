@@ -43,6 +43,7 @@ Transaction::Proposal Transaction::propose_measurement() {
 void Transaction::begin() {
   Context& shared = context();
   shared.is_confirmed = false;
+  shared.is_lone = false;
   shared.tags = 0;
   shared.stats = &counters();
   phase_ = Phase::opening;

@@ -16,7 +16,7 @@ namespace gradwire::mpi {
 /// Over TCP, Open MPI sends more than 64 KiB only after a reply, which queues behind the peer's own
 /// data, so that the two directions take turns. Messages to other hosts may therefore travel in
 /// fragments of this size.
-inline constexpr std::size_t kFragmentBytes = std::size_t{60} << 10U;
+inline constexpr std::size_t kFragmentBytes = std::size_t{63} << 10U;
 
 /// Tells whether MPI may reach a process over a network.
 bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept;

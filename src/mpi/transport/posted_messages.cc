@@ -14,16 +14,17 @@ MPI_Request* add_request(PostedMessages::Batch& batch, int source) {
 
 }  // namespace
 
-PostedMessages::Batch* PostedMessages::open() {
+PostedMessages::Batch* PostedMessages::open(bool is_whole) {
   if (closed_.empty()) closed_.push_back(&batches_.emplace_back());
   Batch* const batch = closed_.back();
   closed_.pop_back();
+  batch->is_whole = is_whole;
   return batch;
 }
 
 void PostedMessages::send(Batch* batch, unsigned peer, int tag, ByteSpan bytes) {
-  const std::size_t most =
-      communicator_->has_fragments(communicator_->rank(), peer) ? kFragmentBytes : bytes.size();
+  const bool is_cut = !batch->is_whole && communicator_->has_fragments(communicator_->rank(), peer);
+  const std::size_t most = is_cut ? kFragmentBytes : bytes.size();
   for (std::size_t at = 0; at < bytes.size(); at += most, ++sent_[peer]) {
     check(MPI_Isend(&bytes[at], to_int(std::min(most, bytes.size() - at)), MPI_BYTE,
                     static_cast<int>(peer), tag, communicator_->posted(), add_request(*batch, -1)),
@@ -32,8 +33,8 @@ void PostedMessages::send(Batch* batch, unsigned peer, int tag, ByteSpan bytes) 
 }
 
 void PostedMessages::receive(Batch* batch, unsigned peer, int tag, std::span<std::uint8_t> bytes) {
-  const std::size_t most =
-      communicator_->has_fragments(peer, communicator_->rank()) ? kFragmentBytes : bytes.size();
+  const bool is_cut = !batch->is_whole && communicator_->has_fragments(peer, communicator_->rank());
+  const std::size_t most = is_cut ? kFragmentBytes : bytes.size();
   const auto source = static_cast<int>(peer);
   for (std::size_t at = 0; at < bytes.size(); at += most, ++taken_[peer]) {
     check(MPI_Irecv(&bytes[at], to_int(std::min(most, bytes.size() - at)), MPI_BYTE, source, tag,

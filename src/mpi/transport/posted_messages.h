@@ -14,6 +14,7 @@ class PostedMessages {
   struct Batch {
     std::vector<MPI_Request> requests;
     std::vector<int> sources;  ///< They are -1 for sends.
+    bool is_whole = false;
   };
   /// Ballots have the tag 0, and these messages one from 1 to this.
   static constexpr int kTags = 32000;
@@ -22,7 +23,8 @@ class PostedMessages {
   explicit PostedMessages(const Communicator& communicator)
       : communicator_(&communicator), sent_(communicator.world()), taken_(communicator.world()) {}
 
-  Batch* open();
+  /// Unless a batch `is_whole` on both sides, its messages may travel in fragments.
+  Batch* open(bool is_whole = false);
   /// These do nothing without bytes.
   void send(Batch* batch, unsigned peer, int tag, ByteSpan bytes);
   void receive(Batch* batch, unsigned peer, int tag, std::span<std::uint8_t> bytes);
