@@ -16,7 +16,6 @@ namespace {
 
 using nb::literals::operator""_a;
 using ReleaseGil = nb::call_guard<nb::gil_scoped_release>;
-using AnyArray = nb::ndarray<nb::ro, nb::device::cpu>;
 using InputFloats = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
 CompressOptions compress_options(std::string_view method, int level, std::string_view coder,
@@ -71,39 +70,6 @@ void decompress_tensor_into(const InputBytes& frame, const OutputBytes& out,
   decompress_into(span_of(frame), span_of(out), decompress_options(max_output, threads));
 }
 
-std::optional<DType> dtype_of(nb::dlpack::dtype type) {
-  constexpr unsigned kFloat8E4M3fn = 10;  // DLPack 1.1; nanobind does not name them
-  constexpr unsigned kFloat8E5M2 = 12;
-  const auto is = [&](unsigned code, unsigned bits) {
-    return type.code == code && type.bits == bits && type.lanes == 1;
-  };
-  if (is(static_cast<unsigned>(nb::dlpack::dtype_code::Bfloat), 16)) return DType::bf16;
-  if (is(kFloat8E4M3fn, 8)) return DType::f8_e4m3;
-  if (is(kFloat8E5M2, 8)) return DType::f8_e5m2;
-  return std::nullopt;
-}
-
-/// (data, dtype name, shape) of a DLPack exporter whose element type NumPy does not know; None when
-/// it is not one of ours or not in row-major order.
-std::optional<TensorTuple> view_dlpack(AnyArray array) {
-  const std::optional<DType> dtype = dtype_of(array.dtype());
-  Shape shape(array.ndim());
-  std::int64_t stride = 1;
-  bool contiguous = true;
-  for (std::size_t i = array.ndim(); i-- > 0;) {
-    shape[i] = array.shape(i);
-    contiguous = contiguous && (array.shape(i) <= 1 || array.stride(i) == stride);
-    stride *= static_cast<std::int64_t>(array.shape(i));
-  }
-  if (!dtype || !(contiguous || array.size() == 0)) return std::nullopt;
-  auto* held = new AnyArray(array);  // keeps the exporter's memory
-  const nb::capsule owner(held,
-                          [](void* pointer) noexcept { delete static_cast<AnyArray*>(pointer); });
-  const nb::ndarray<nb::numpy, const std::uint8_t, nb::ndim<1>> bytes(
-      static_cast<const std::uint8_t*>(array.data()), {array.nbytes()}, owner);
-  return TensorTuple(nb::make_tuple(bytes, dtype_name(*dtype), shape_tuple(shape)));
-}
-
 /// (name, traits) of each method.
 template <auto kMethods>
 std::vector<std::pair<std::string_view, std::string_view>> list_methods() {
@@ -139,7 +105,6 @@ void bind_functions(nb::module_& module) {
   module.def(
       "to_bytes", [](const InputBytes& data) { return to_bytes(span_of(data)); },
       "data"_a.noconvert());
-  module.def("view_dlpack", &view_dlpack, "array"_a.noconvert());
 
   module.def("methods", &list_methods<methods>);
   module.def("specs", &list_methods<specs>);

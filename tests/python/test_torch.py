@@ -122,8 +122,9 @@ def test_dlpack_exporters_of_bfloat16_are_taken() -> None:
     x = tensor("bfloat16")
     assert gradwire.compress(Exporter(x)) == gradwire.compress(x)
     assert gradwire.compress(Exporter(x[:0])) == gradwire.compress(x[:0])
+    assert gradwire.compress(Exporter(x.T)) == gradwire.compress(x.T)
     with pytest.raises(gradwire.ArgumentError, match="DLPack"):
-        gradwire.compress(Exporter(x.T))
+        gradwire.compress(Exporter(x.requires_grad_()))
 
 
 def test_frames_and_dtypes_may_be_torch_objects() -> None:

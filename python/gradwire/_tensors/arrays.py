@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradwire import _core
 from gradwire.dtypes import numpy_dtype, parse_dtype, torch_name
 from gradwire.errors import ArgumentError, UnsupportedError
 
@@ -220,31 +219,21 @@ def _is_foreign_dlpack(x: Any) -> bool:
 
 
 def _from_dlpack(x: Any) -> RawTensor:
+    import ml_dtypes  # noqa: F401  # It teaches NumPy DLPack's bf16 and f8.
+
     device = x.__dlpack_device__()[0]
-    if device != _CPU:
-        try:
-            host = np.from_dlpack(x, device="cpu")
-        except Exception as error:
+    try:
+        host = np.from_dlpack(x, device=None if device == _CPU else "cpu")
+    except Exception as error:  # Exporters raise what they like.
+        if device != _CPU:
             raise ArgumentError(
                 f"{type(x).__name__} is on DLPack device {int(device)}, not on the CPU, and cannot "
                 f"be copied there: {error}"
             ) from None
-        return _from_numpy(host)
-    try:
-        return _from_numpy(np.from_dlpack(x))
-    except ArgumentError:
-        raise
-    except Exception as error:  # exporters raise what they like; bf16 and f8 are not NumPy's
-        reason = error
-    try:
-        raw = _core.view_dlpack(x)
-    except TypeError:
-        raw = None
-    if raw is not None:
-        return RawTensor(*raw)
-    if hasattr(x, "__array__"):
-        return _from_numpy(np.asarray(x))
-    raise ArgumentError(f"cannot read {type(x).__name__} by DLPack: {reason}")
+        if not hasattr(x, "__array__"):
+            raise ArgumentError(f"cannot read {type(x).__name__} by DLPack: {error}") from None
+        host = np.asarray(x)
+    return _from_numpy(host)
 
 
 def _as_numpy(x: Any) -> NDArray[Any]:
