@@ -7,6 +7,9 @@ file(GLOB gradwire_binding_sources CONFIGURE_DEPENDS python/bindings/*.cc)
 # The package requires 3.15. torchft has no wheel beyond 3.13, so its users override that.
 find_package(Python 3.13 REQUIRED COMPONENTS Interpreter Development.Module
              OPTIONAL_COMPONENTS Development.SABIModule)
+if(NOT TARGET Python::SABIModule) # It came with CMake 3.26. On Linux both are just the headers.
+  add_library(Python::SABIModule ALIAS Python::Module)
+endif()
 execute_process(
   COMMAND ${Python_EXECUTABLE} -m nanobind --cmake_dir
   OUTPUT_VARIABLE gradwire_nanobind_dir

@@ -14,6 +14,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import warnings
 from pathlib import Path
 
 _TRACEME, _SYSCALL, _SETOPTIONS = 0, 24, 0x4200
@@ -78,7 +79,9 @@ def _failing_files() -> str:
 
 
 def _start(command: list[str]) -> int:
-    process = os.fork()
+    # Other tests leave threads behind, but the child takes none of their locks before it execs.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        process = os.fork()
     if process == 0:
         try:
             nowhere = os.open(os.devnull, os.O_RDWR)

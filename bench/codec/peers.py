@@ -14,6 +14,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
+from unittest import mock
 
 import numpy as np
 from numpy.typing import NDArray
@@ -96,7 +97,9 @@ def pcodec() -> Peer:
 
 def zipnn() -> Peer:
     """It changes its input, so it gets a copy."""
-    make = importlib.import_module("zipnn").ZipNN
+    # Its lossy functions, which are not timed, have a decorator that PyTorch 2.16 lacks.
+    with mock.patch("torch.jit.script", lambda function: function, create=True):
+        make = importlib.import_module("zipnn").ZipNN
     codecs = {
         dtype: make(bytearray_dtype=name, input_format="byte", threads=1)
         for dtype, name in FLOATS.items()

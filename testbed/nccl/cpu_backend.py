@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import os
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -19,6 +20,7 @@ _TYPES = {torch.bfloat16: b"bf16", torch.float32: b"f32"}
 
 def init_process_group() -> None:
     _call("rank_load", bytes(library(RELEASE)))
+    os.environ["TORCH_FR_BUFFER_SIZE"] = "0"  # The flight recorder needs a real backend.
     dist.Backend.register_backend(_NAME, Group, devices=["cpu"])
     dist.init_process_group(_NAME)
 
@@ -47,7 +49,8 @@ class Group(dist.ProcessGroup):  # type: ignore[misc]
 
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         super().__init__(rank, size)
-        self._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.CUSTOM)
+        bare = torch._C._distributed_c10d.Backend(rank, size)  # PyTorch's hooks need one.
+        self._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.CUSTOM, bare)
         #: This encloses each collective, and is given its kind.
         self.observer: Callable[[str], Any] = contextlib.nullcontext
         self._name, self._communicator = "", ctypes.c_void_p()

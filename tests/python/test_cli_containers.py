@@ -267,7 +267,8 @@ def test_names_are_the_keys_that_torch_load_gives(is_zip):
     }
     torch.save(state, "m.pt", _use_new_zipfile_serialization=is_zip)
     check_round_trip(Path("m.pt"))
-    assert_same(gradwire.load("m.pt.gw", framework="torch"), by_path(torch.load("m.pt")))
+    expected = by_path(torch.load("m.pt", weights_only=is_zip))
+    assert_same(gradwire.load("m.pt.gw", framework="torch"), expected)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -98,7 +99,6 @@ def test_a_resumed_run_is_bit_identical_and_moves_to_more_ranks(train, tmp_path)
     assert "resuming after step 6" in train(*arguments, 9, ranks=3).stdout
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.load`")
 def test_a_checkpoint_with_a_file_per_rank_resumes_and_needs_them_all(train, tmp_path):
     releases.unpack("0.17.0", tmp_path, "train_vgg")
     arguments = ["dgc(warmup=4)", "--width", 1, "--checkpoint", tmp_path, "--steps"]
@@ -107,8 +107,8 @@ def test_a_checkpoint_with_a_file_per_rank_resumes_and_needs_them_all(train, tmp
     assert f"{missing} is missing" in train(*arguments, 3, succeeds=False).stderr
     aside.rename(missing)
     assert "resuming after step 3" in train(*arguments, 3).stdout
-    old = torch.jit.load(tmp_path / "width1-rank0.pt")
-    expected = [one.detach().numpy().tobytes() for one in (*old.parameters(), *old.buffers())]
+    with zipfile.ZipFile(tmp_path / "width1-rank0.pt") as old:
+        expected = [old.read(name) for name in old.namelist() if ".pt/data/" in name]
     assert {*tensors_in(tmp_path / "width1")} <= {*expected}
     done = train(*arguments, 6)
     assert "resuming after step 3" in done.stdout

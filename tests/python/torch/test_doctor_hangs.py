@@ -87,8 +87,8 @@ def test_a_container_bridge_and_gloos_wrong_interface_are_named(gloo, cause):
     assert not of_rank_1
 
 
-@pytest.mark.skipif(dist.is_nccl_available(), reason="needs a CPU build of PyTorch")
 def test_a_build_without_nccl_gets_one_sentence(monkeypatch, capsys):
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     for name, value in (LAUNCHER | {"RANK": "0", "MASTER_ADDR": "127.0.0.1"}).items():
         monkeypatch.setenv(name, value)
     assert main([*JOB, "--nccl=ddp", "--timeout=1"]) == 1

@@ -1,5 +1,6 @@
 """The manual's loop saves on a signal under torchrun, and its DataLoader leaves no workers."""
 
+import ctypes
 import os
 import re
 import select
@@ -98,17 +99,23 @@ sys.stdin.read()
 """
 
 
+def pidfd_open(pid):
+    """Conda's `os` lacks it. The call has this number on every architecture."""
+    return ctypes.CDLL(None).syscall(434, pid, 0)
+
+
 @pytest.mark.parametrize("loop", [guides_loop, shielded_loop])
 def test_torchruns_final_sigkill_leaves_no_worker_behind(loop):
     command = [sys.executable, "-c", STUCK_RANK.format(loader=loop().split("\nparts = ")[0])]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, start_new_session=True, **pipes) as rank:
         pids = [int(pid) for pid in rank.stdout.readline().split()]
-        groups, workers = list(map(os.getpgid, pids)), list(map(os.pidfd_open, pids))
+        groups, workers = list(map(os.getpgid, pids)), list(map(pidfd_open, pids))
         os.killpg(rank.pid, signal.SIGKILL)
-    left = [worker for worker in workers if not select.select([worker], [], [], 30)[0]]
-    for worker in left:
-        signal.pidfd_send_signal(worker, signal.SIGKILL)
+    ends = zip(pids, workers, strict=True)
+    left = [pid for pid, worker in ends if not select.select([worker], [], [], 30)[0]]
+    for pid in left:
+        os.kill(pid, signal.SIGKILL)
     for worker in workers:
         os.close(worker)
     assert (groups, left) == ([rank.pid] * 2, [])
