@@ -177,7 +177,7 @@ class ReactingLoop(Loop):
     def follow_halving(self):
         """Under HSDP the replicas of each shard decide for themselves, so this goes by element."""
         (lossy,) = self.state._lossy_states()
-        trials = lossy.passes.loop.history().trials.items()
+        trials = lossy.passes.loop.save().history.trials.items()
         shares = {name: share for name, series in trials if (share := _share_kept(*series))}
         if shares:
             self.expected.add("is now halved")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import torch
 from gradwire import _core
@@ -87,30 +89,31 @@ class CheckedOutcome:
     def __init__(self, reducer: Gradwire, optimizer: torch.optim.Optimizer) -> None:
         state, shapes = reducer.states[0], list(reducer.shapes.items())
         has_state = _core.describe_spec(state.spec).state != "none"
-        self._loop = _core.Loop(state, shapes, has_state, sum(reducer.sizes), (0, 0))
-        self._tensors = list(range(len(shapes)))
-        self._loop.watch()
-        self._loop.set_replicated(self._tensors)
-        normalizes = not isinstance(optimizer, torch.optim.SGD)
-        self._optimizer = _core.Optimizer(
-            _core.OptimizerKind.unfamiliar, "", 0, False, False, normalizes
+        self._loop = _core.Loop(
+            state, shapes, has_state, sum(reducer.sizes), (0, 0), _core.Advice()
         )
+        self._tensors = list(range(len(shapes)))
+        self._loop.describe(_core.Fact.watched, [])
+        self._loop.describe(_core.Fact.replicated, self._tensors)
+        normalizes = not isinstance(optimizer, torch.optim.SGD)
+        described = _core.Optimizer(_core.OptimizerKind.unfamiliar, "", 0, False, False, normalizes)
+        self._loop.describe(_core.Fact.stepped_by, self._tensors, described)
         self._norms: list[tuple[int, float]] = []
 
     @property
     def warnings(self) -> list[str]:
-        return [] if (outcome := self._loop.outcome) is None else outcome.warnings
+        return [] if (outcome := self._loop.status().outcome) is None else outcome.warnings
 
     def begin_step(self) -> None:
-        self._loop.begin_pass({}, False, 0, list)
         self._loop.begin_bucket(self._tensors, [])
 
     def end_pass(self, norms: list[float]) -> None:
         self._norms = list(enumerate(norms))
         self._loop.end_bucket(self._tensors, self._norms, "f32")
-        self._loop.end_pass(False, False, [], [], None, None)
+        self._loop.end_pass([], False, False, [], [], None, None)
 
     def end_step(self, clipping_factor: float) -> None:
-        self._loop.hand_over(self._tensors, self._optimizer)
-        self._loop.note_applied([(t, clipping_factor * norm) for t, norm in self._norms])
-        self._loop.settle(None, False, False)
+        applied = [(t, clipping_factor * norm) for t, norm in self._norms]
+        self._loop.before_step(self._tensors, [], SimpleNamespace(norms=lambda _: applied.copy))
+        self._loop.after_step()
+        self._loop.begin_pass(list)

@@ -2,7 +2,6 @@
 #include <nanobind/stl/array.h>
 #include <nanobind/stl/function.h>
 #include <nanobind/stl/map.h>
-#include <nanobind/stl/tuple.h>
 #include <nanobind/stl/unique_ptr.h>
 
 #include "bindings.h"
@@ -21,14 +20,41 @@ using training::Numbers;
 using training::Optimizer;
 using FloatSample = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
-std::vector<float> floats_of(const FloatSample& sample) {
-  return {sample.data(), sample.data() + sample.size()};
-}
+/// It asks a Python object with methods of the same names, and must be called with the GIL.
+class PythonProbe final : public training::Probe {
+ public:
+  explicit PythonProbe(nb::handle object) : object_(object) {}
+
+  std::vector<training::Sight> sights(const Numbers& tensors) override {
+    return nb::cast<std::vector<training::Sight>>(object_.attr("sights")(tensors));
+  }
+  training::Later<training::Norms> norms(const Numbers& tensors) override {
+    return ask<training::Norms>("norms", tensors);
+  }
+  training::Later<training::Samples> samples(const Numbers& tensors) override {
+    return [arrays = ask<std::map<std::size_t, FloatSample>>("samples", tensors)] {
+      training::Samples samples;
+      for (const auto& [t, array] : arrays())
+        samples[t].assign(array.data(), array.data() + array.size());
+      return samples;
+    };
+  }
+  bool is_immediate() const override { return false; }
+
+ private:
+  template <typename Value>
+  training::Later<Value> ask(const char* name, const Numbers& tensors) const {
+    const nb::object later = object_.attr(name)(tensors);
+    return later.is_none() ? nullptr : nb::cast<training::Later<Value>>(later);
+  }
+
+  nb::handle object_;
+};
 
 void make_loop(Loop* place, LossyState& state,
                const std::vector<std::pair<std::string, Shape>>& shapes, bool has_state,
-               std::uint64_t trained_elements,
-               const std::pair<std::uint64_t, std::uint64_t>& cheap) {
+               std::uint64_t trained_elements, const std::pair<std::uint64_t, std::uint64_t>& cheap,
+               training::Advice& advice, const Loop* earlier) {
   std::vector<LossyTensor> tensors;
   tensors.reserve(shapes.size());
   for (const auto& [name, shape] : shapes) tensors.push_back({.name = name, .shape = shape});
@@ -37,22 +63,31 @@ void make_loop(Loop* place, LossyState& state,
       .trained_elements = trained_elements,
       .cheap_copies = {.model_elements = cheap.first, .vector_elements = cheap.second},
   };
-  new (place) Loop(state, std::move(tensors), options);
+  new (place) Loop(state, std::move(tensors), options, advice, earlier);
 }
 
-void note_sums(Loop& loop,
-               const std::vector<std::tuple<std::size_t, FloatSample, FloatSample>>& step) {
-  std::vector<training::Sums::Sample> samples;
-  samples.reserve(step.size());
-  for (const auto& [t, applied, last] : step)
-    samples.push_back({.tensor = t, .applied = floats_of(applied), .last = floats_of(last)});
-  loop.note_sums(samples);
+std::pair<training::Accumulating, bool> begin_pass(Loop& loop, training::Maximum maximum,
+                                                   std::optional<double> loss_scale,
+                                                   bool holds_shards, bool may_have_loaded,
+                                                   bool may_have_joined, bool has_joined,
+                                                   unsigned rank) {
+  training::Pass pass = loop.begin_pass({
+      .maximum = std::move(maximum),
+      .loss_scale = loss_scale,
+      .holds_shards = holds_shards,
+      .may_have_loaded = may_have_loaded,
+      .may_have_joined = may_have_joined,
+      .has_joined = has_joined,
+      .rank = rank,
+  });
+  return {std::move(pass.accumulating), pass.loss_scale.has_value()};
 }
 
-Numbers end_pass(Loop& loop, bool has_failed, bool overflows, const Numbers& unused,
-                 const Numbers& partial, std::optional<double> keep,
-                 const std::optional<std::vector<LossyDelay>>& delays) {
-  return loop.end_pass({
+void end_pass(Loop& loop, const training::Vote& vote, bool has_failed, bool overflows,
+              const Numbers& unused, const Numbers& partial, std::optional<double> keep,
+              const std::optional<std::vector<LossyDelay>>& delays) {
+  loop.end_pass({
+      .vote = vote,
       .has_failed = has_failed,
       .overflows = overflows,
       .unused = unused,
@@ -80,6 +115,21 @@ void bind_values(nb::module_& module) {
       .def_ro("removed", &training::Outcome::removed)
       .def_ro("residual", &training::Outcome::residual)
       .def_ro("warnings", &training::Outcome::warnings);
+  nb::enum_<training::Fact>(module, "Fact")
+      .value("watched", training::Fact::watched)
+      .value("replicated", training::Fact::replicated)
+      .value("bound", training::Fact::bound)
+      .value("stepped_by", training::Fact::stepped_by)
+      .value("no_momentum", training::Fact::no_momentum);
+  nb::class_<training::Status>(module, "LoopStatus")
+      .def_ro("pending", &training::Status::pending)
+      .def_ro("is_stepping", &training::Status::is_stepping)
+      .def_ro("outcome", &training::Status::outcome)
+      .def_ro("under_adam", &training::Status::under_adam)
+      .def_ro("need_method", &training::Status::need_method);
+  nb::class_<training::Advice>(module, "Advice")
+      .def(nb::init<>())
+      .def("take", &training::Advice::take);
   nb::class_<History>(module, "History")
       .def(nb::init<>())
       .def_rw("sums", &History::sums_elsewhere)
@@ -106,50 +156,59 @@ void bind_loop(nb::module_& module) {
   module.attr("CHEAP_COPIES") = std::pair(cheap.model_elements, cheap.vector_elements);
   nb::class_<Loop>(module, "Loop")
       .def("__init__", &make_loop, "state"_a, "shapes"_a, "has_state"_a, "trained_elements"_a,
-           "cheap_copies"_a, nb::keep_alive<1, 2>())
-      .def("inherit", &Loop::inherit)
-      .def("watch", &Loop::watch)
-      .def_prop_ro("is_watched", &Loop::is_watched)
-      .def("set_replicated", &Loop::set_replicated)
-      .def("bind", &Loop::bind)
-      .def("hand_over", &Loop::hand_over)
-      .def_prop_rw("overrides", &Loop::overrides, &Loop::set_overrides)
-      .def("under_adam", &Loop::under_adam)
-      .def("needs_method", &Loop::needs_method)
-      .def("pending", &Loop::pending)
-      .def("look", &Loop::look)
-      .def("note_cleared",
-           [](Loop& loop, std::size_t t, const FloatSample& sample) {
-             loop.note_cleared(t, floats_of(sample));
+           "cheap_copies"_a, "advice"_a, "earlier"_a.none() = nb::none(), nb::keep_alive<1, 2>(),
+           nb::keep_alive<1, 7>())
+      .def(
+          "describe",
+          [](Loop& loop, training::Fact fact, const Numbers& tensors, const Optimizer* optimizer) {
+            return loop.describe(fact, tensors, optimizer != nullptr ? *optimizer : Optimizer());
+          },
+          "fact"_a, "tensors"_a, "optimizer"_a.none() = nb::none())
+      .def("adapt",
+           [](Loop& loop, const Numbers& scaled, const Numbers& delayed,
+              const Optimizer& optimizer) {
+             auto [mean_factors, delays] = loop.adapt(scaled, delayed, optimizer);
+             return std::pair(std::move(mean_factors), std::move(delays));
            })
-      .def_prop_ro("has_unseen_optimizer", &Loop::has_unseen_optimizer)
-      .def("begin_step", &Loop::begin_step)
-      .def("cleared", &Loop::cleared)
-      .def("mean_factors", &Loop::mean_factors)
-      .def("delays", &Loop::delays)
-      .def_prop_ro("is_stepping", &Loop::is_stepping)
-      .def("end_step", &Loop::end_step)
-      .def("note_measured", &Loop::note_measured)
-      .def("note_sums", &note_sums)
-      .def("note_applied", &Loop::note_applied)
+      .def("status", &Loop::status, "asked"_a = Numbers(), "has_saved_momentum"_a = false)
+      .def("before_pass",
+           [](Loop& loop, nb::handle object) {
+             PythonProbe probe(object);
+             return loop.before_pass(probe);
+           })
+      .def("after_pass",
+           [](Loop& loop, nb::handle object) {
+             PythonProbe probe(object);
+             loop.after_pass(probe);
+           })
+      .def("before_step",
+           [](Loop& loop, const Numbers& given, const Numbers& missing, nb::handle object) {
+             PythonProbe probe(object);
+             return loop.before_step(given, missing, &probe);
+           })
+      .def("after_step", &Loop::after_step)
       .def("discard", &Loop::discard, copies)
-      .def("settle", &Loop::settle, "maximum"_a.none(), "views_differ"_a, "is_scaled"_a, copies)
-      .def("begin_pass", &Loop::begin_pass)
+      .def("begin_pass", &begin_pass, "maximum"_a, "loss_scale"_a.none() = nb::none(),
+           nb::kw_only(), "holds_shards"_a = false, "may_have_loaded"_a = false,
+           "may_have_joined"_a = false, "has_joined"_a = false, "rank"_a = 0, copies)
       .def("begin_bucket", &Loop::begin_bucket, copies)
       .def("end_bucket",
            [](Loop& loop, const Numbers& tensors, const training::Norms& means,
               std::string_view dtype) { loop.end_bucket(tensors, means, parse_dtype(dtype)); })
       .def("vote", &Loop::vote, "compares_runs"_a)
-      .def("take_vote", &Loop::take_vote)
-      .def("end_pass", &end_pass, "has_failed"_a, "overflows"_a, "unused"_a, "partial"_a,
+      .def("end_pass", &end_pass, "vote"_a, "has_failed"_a, "overflows"_a, "unused"_a, "partial"_a,
            "keep"_a.none(), "delays"_a.none(), copies)
-      .def_prop_ro("outcome", &Loop::outcome)
-      .def("take_warnings", &Loop::take_warnings)
-      .def("settle_for_now", &Loop::settle_for_now, nb::keep_alive<0, 1>())
-      .def("history", &Loop::history)
+      .def(
+          "save",
+          [](Loop& loop, nb::handle object, bool holds_shards, unsigned world) {
+            PythonProbe probe(object);
+            return loop.save(object.is_none() ? nullptr : &probe, holds_shards, world);
+          },
+          "probe"_a.none() = nb::none(), "holds_shards"_a = false, "world"_a = 1,
+          nb::keep_alive<0, 1>())
       .def("load", &Loop::load)
-      .def("align", &Loop::align)
       .def("close", &Loop::close);
+  module.def("refusal_of", &training::refusal_of, "vote"_a);
 }
 
 }  // namespace

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <mutex>
 #include <set>
 #include <string>
 #include <string_view>
@@ -10,10 +11,12 @@
 
 namespace gradwire::training {
 
+/// Any thread may call it.
 class Advice {
  public:
   /// Takes a warning on each line. Those that differ only in their numbers are kept once.
   void warn(std::string_view lines) {
+    const std::scoped_lock lock(mutex_);
     while (!lines.empty()) {
       const std::string_view text = lines.substr(0, lines.find('\n'));
       lines.remove_prefix(std::min(text.size() + 1, lines.size()));
@@ -23,9 +26,13 @@ class Advice {
     }
   }
 
-  std::vector<std::string> take() { return std::exchange(waiting_, {}); }
+  std::vector<std::string> take() {
+    const std::scoped_lock lock(mutex_);
+    return std::exchange(waiting_, {});
+  }
 
  private:
+  std::mutex mutex_;
   std::set<std::string> known_;
   std::vector<std::string> waiting_;
 };

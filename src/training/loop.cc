@@ -3,7 +3,6 @@
 #include <bit>
 #include <cmath>
 
-#include "base/formatted.h"
 #include "base/hash.h"
 #include "methods/warnings.h"
 
@@ -18,20 +17,6 @@ constexpr double kLeastHalf = 0x1p-24;
 constexpr double kLeastFloat = 0x1p-50;
 /// It stands for infinity, so that differences of norms stay numbers.
 constexpr double kLargestNorm = 1e100;
-/// It loses against every other rank's number.
-constexpr std::int64_t kAbstention = INT64_MIN / 2;
-
-/// The positions in a vote. The norms follow, and then the trace and its negation if runs are
-/// compared. A number cancels with its negation if all ranks have the same.
-// NOLINTNEXTLINE(*-use-enum-class): they are indices
-enum VoteField : std::uint8_t {
-  kSpikeVote,  ///< It is 1 for a spike in the means alone, and 2 for one in the gradients.
-  kScaleVote,
-  kConfirmingVote,
-  kChecksumVote,
-  kNegatedChecksumVote,
-  kVoteFields,
-};
 
 /// Tells whether the step may have included passes that were set aside.
 bool counts_cleared(Use use, bool has_added) {
@@ -40,17 +25,28 @@ bool counts_cleared(Use use, bool has_added) {
 
 }  // namespace
 
-Loop::Loop(LossyState& state, std::vector<LossyTensor> tensors, const LoopOptions& options)
+Loop::Loop(LossyState& state, std::vector<LossyTensor> tensors, const LoopOptions& options,
+           Advice& advice, const Loop* earlier)
     : tensors_(state, std::move(tensors)),
       options_(options),
+      advice_(&advice),
       records_(tensors_.size()),
-      momenta_(tensors_, advice_),
+      momenta_(tensors_, advice),
       backup_(tensors_, options.trained_elements, options.cheap_copies),
       spikes_(tensors_),
       clipping_(tensors_),
       stalls_(tensors_, /*has_residuals=*/false),
-      check_(tensors_, advice_) {
-  advice_.warn(lossy::method_warning(state, /*with_adam=*/false));
+      check_(tensors_, advice) {
+  advice_->warn(lossy::method_warning(state, /*with_adam=*/false));
+  if (earlier == nullptr) return;
+  const Lock lock(earlier->mutex_);
+  for (std::size_t t = 0; t < records_.size(); ++t) {
+    records_[t].is_held = earlier->records_.at(t).is_held;
+    records_[t].is_replicated = earlier->records_[t].is_replicated;
+  }
+  momenta_.inherit(earlier->momenta_);
+  is_watched_ = earlier->is_watched_;
+  has_optimizer_ = earlier->has_optimizer_;
 }
 
 Maximum Loop::unlocked(const Maximum& maximum, Lock& lock) {
@@ -69,246 +65,7 @@ Numbers Loop::where(bool Record::* flag) const {
   return numbers;
 }
 
-// --- what the front end knows ------------------------------------------------------------------
-
-void Loop::inherit(const Loop& other) {
-  const std::scoped_lock lock(mutex_, other.mutex_);
-  for (std::size_t t = 0; t < records_.size(); ++t) {
-    records_[t].is_held = other.records_.at(t).is_held;
-    records_[t].is_replicated = other.records_[t].is_replicated;
-  }
-  momenta_.inherit(other.momenta_);
-  is_watched_ = other.is_watched_;
-  has_optimizer_ = other.has_optimizer_;
-}
-
-void Loop::watch() {
-  const Lock lock(mutex_);
-  is_watched_ = true;
-}
-
-bool Loop::is_watched() const {
-  const Lock lock(mutex_);
-  return is_watched_;
-}
-
-void Loop::set_replicated(const Numbers& tensors) {
-  const Lock lock(mutex_);
-  for (const std::size_t t : tensors) records_.at(t).is_replicated = true;
-}
-
-void Loop::hold(const Numbers& tensors) {
-  const Lock lock(mutex_);
-  for (const std::size_t t : tensors) records_.at(t).is_held = has_optimizer_ = true;
-}
-
-void Loop::bind(const Numbers& tensors, const Optimizer& optimizer) {
-  hold(tensors);
-  const Lock lock(mutex_);
-  for (const std::size_t t : tensors) momenta_.bind(t, optimizer);
-}
-
-Numbers Loop::hand_over(const Numbers& tensors, const Optimizer& optimizer) {
-  const Lock lock(mutex_);
-  if (tensors.empty()) return {};
-  if (!optimizer.normalizes) check_.note_minds_size();
-  if (optimizer.has_betas && !std::exchange(has_adam_, true))
-    advice_.warn(lossy::method_warning(tensors_.state(), /*with_adam=*/true));
-  Numbers taken_over;
-  for (const std::size_t t : tensors)
-    if (momenta_.hand_over(t, optimizer)) taken_over.push_back(t);
-  return taken_over;
-}
-
-std::map<std::size_t, std::pair<double, bool>> Loop::overrides() const {
-  const Lock lock(mutex_);
-  std::map<std::size_t, std::pair<double, bool>> overrides;
-  for (std::size_t t = 0; t < records_.size(); ++t)
-    if (const auto& own = momenta_.override_of(t)) overrides[t] = {own->momentum, own->nesterov};
-  return overrides;
-}
-
-void Loop::set_overrides(const std::map<std::size_t, std::pair<double, bool>>& overrides) {
-  const Lock lock(mutex_);
-  for (const auto& [t, own] : overrides)
-    momenta_.set_override(t, {.momentum = own.first, .nesterov = own.second});
-}
-
-Numbers Loop::under_adam() const {
-  const Lock lock(mutex_);
-  Numbers numbers;
-  for (std::size_t t = 0; t < records_.size(); ++t)
-    if (momenta_.is_under_adam(t)) numbers.push_back(t);
-  return numbers;
-}
-
-bool Loop::needs_method(std::size_t t, bool has_saved_momentum) const {
-  const Lock lock(mutex_);
-  return momenta_.needs_method(t, has_saved_momentum);
-}
-
-// --- between passes ----------------------------------------------------------------------------
-
-Numbers Loop::pending() const {
-  const Lock lock(mutex_);
-  return where(&Record::is_pending);
-}
-
-bool Loop::is_pending(std::size_t t) const {
-  const Lock lock(mutex_);
-  return records_.at(t).is_pending;
-}
-
-Loop::Uses Loop::uses_after(const std::vector<Sight>& sights) const {
-  Uses uses(records_.size());
-  std::ranges::transform(records_, uses.begin(), &Record::use);
-  Numbers gone;
-  bool has_held_moved = false;
-  for (const auto& [t, size, has_moved, is_probe] : sights) {
-    const Record& record = records_.at(t);
-    if (!record.is_pending) continue;
-    if (size.value_or(0) != 0) {
-      uses[t] = std::isfinite(size.value_or(0)) ? Use::carried : Use::overflowed;
-    } else if (size && !record.is_nonzero && !record.is_void) {
-      uses[t] = Use::carried;  // The mean was so small that clearing would not show.
-    } else {
-      gone.push_back(t);
-      has_held_moved |= has_moved && record.is_held;
-      uses[t] = record.is_passed_over ? Use::cancelled : Use::cleared;
-      if (has_moved) uses[t] = Use::moved;
-    }
-  }
-  // A sparse step may miss most samples of the weights, so one speaks for all.
-  for (const std::size_t t : gone)
-    if (has_held_moved) uses[t] = Use::moved;
-  return uses;
-}
-
-Numbers Loop::look(const std::vector<Sight>& sights) {
-  const Lock lock(mutex_);
-  if (sights.empty()) return {};
-  const Uses uses = uses_after(sights);
-  Numbers cleared;
-  for (const Sight& sight : sights) {
-    Record& record = records_[sight.tensor];
-    if (sight.is_probe) record.streak = 0;
-    const bool was_cleared = std::exchange(record.use, uses[sight.tensor]) == Use::cleared;
-    if (record.use == Use::cleared && !was_cleared && !record.is_void)
-      cleared.push_back(sight.tensor);
-  }
-  return cleared;
-}
-
-void Loop::note_cleared(std::size_t t, std::span<const float> sample) {
-  const Lock lock(mutex_);
-  sums_.note_cleared(t, sample);
-}
-
-bool Loop::has_unseen_optimizer() const {
-  const Lock lock(mutex_);
-  return options_.has_state && std::ranges::count(records_, Use::moved, &Record::use) > 0;
-}
-
-Numbers Loop::begin_step(const Numbers& given, const Numbers& missing) {
-  hold(given);
-  hold(missing);
-  const Lock lock(mutex_);
-  Numbers stepping;
-  for (const std::size_t t : given) {
-    Record& record = records_[t];
-    if (!record.is_pending || record.is_stepping) continue;  // Optimizers may be nested.
-    record.is_stepping = true;
-    record.use = Use::unknown;  // A pass that accumulates nothing may have found the mean before.
-    stepping.push_back(t);
-  }
-  for (const std::size_t t : missing)
-    records_[t].is_passed_over |= records_[t].is_pending && !records_[t].is_stepping;
-  return stepping;
-}
-
-Numbers Loop::cleared(const Numbers& tensors) const {
-  const Lock lock(mutex_);
-  Numbers numbers;
-  for (const std::size_t t : tensors)
-    if (records_.at(t).is_cleared) numbers.push_back(t);
-  return numbers;
-}
-
-Norms Loop::mean_factors(const Numbers& tensors) const {
-  const Lock lock(mutex_);
-  Norms factors;
-  for (const std::size_t t : tensors)
-    if (records_.at(t).is_pending && momenta_.mean_factor(t) != 1)
-      factors.emplace_back(t, momenta_.mean_factor(t));
-  return factors;
-}
-
-Norms Loop::delays(const Numbers& tensors, const Optimizer& optimizer) {
-  const Lock lock(mutex_);
-  Norms delays;
-  for (const std::size_t t : tensors) {
-    if (!records_.at(t).is_pending) continue;
-    if (const double steps = momenta_.delay_to_compensate(t, optimizer); steps > 0)
-      delays.emplace_back(t, steps);
-  }
-  return delays;
-}
-
-bool Loop::is_stepping() const {
-  const Lock lock(mutex_);
-  return std::ranges::any_of(records_, &Record::is_stepping);
-}
-
-void Loop::end_step() {
-  const Lock lock(mutex_);
-  for (Record& record : records_)
-    if (std::exchange(record.is_stepping, false)) record.is_pending = false;
-}
-
-void Loop::note_measured(const Norms& norms) {
-  const Lock lock(mutex_);
-  clipping_.note_measured(norms);
-}
-
-void Loop::note_sums(const std::vector<Sums::Sample>& samples) {
-  const Lock lock(mutex_);
-  inclusion_ = std::max(inclusion_, sums_.judge(samples));
-}
-
-void Loop::note_applied(const Norms& norms) {
-  const Lock lock(mutex_);
-  const bool is_sum = inclusion_ == Inclusion::included || sums_elsewhere_;
-  if (const std::optional<Clipping::Step> step = clipping_.note_step(norms, is_sum)) {
-    check_.note_ratio(step->ratio);
-    if (!std::exchange(has_noted_scale_, true))
-      scale_changes_.note_step(*step, spikes_.norms().incoming);
-    for (const auto& [t, own] : step->cuts) cut(t, own);
-  }
-  for (const auto& [t, norm] : norms)
-    records_[t].use = norm == 0 && records_[t].is_nonzero ? Use::cancelled : Use::applied;
-}
-
-void Loop::cut(std::size_t t, double cut) {
-  if (!records_[t].is_replicated) spikes_.cut(t, clipping_.factor(cut));
-}
-
-void Loop::discard(const Numbers& tensors) {
-  const Lock lock(mutex_);
-  Uses discarded(records_.size());
-  Flags stays(records_.size());
-  for (std::size_t t = 0; t < records_.size(); ++t) stays[t] = records_[t].is_pending;
-  for (const std::size_t t : tensors) {
-    Record& record = records_.at(t);
-    if (!std::exchange(record.is_pending, false)) continue;
-    if (options_.has_state && !record.is_void) take_back(t, /*sets_aside=*/false);
-    discarded[t] = Use::cleared;
-    record.use = Use::unknown;
-    stays[t] = false;
-  }
-  end_steps(discarded, stays);
-}
-
-// --- what follows from it ----------------------------------------------------------------------
+// --- what follows from the events -------------------------------------------------------------
 
 Use Loop::judged(std::size_t t, Use use, bool may_take_back) const {
   const Record& record = records_[t];
@@ -327,17 +84,19 @@ bool Loop::includes_cleared(Inclusion inclusion) const {
   return inclusion != Inclusion::unknown ? inclusion == Inclusion::included : sums_elsewhere_;
 }
 
+/// With `views_differ`, the ranks compare notes in every pass. If the loop is not watched, they
+/// never do, and all passes count.
 Accumulating Loop::settle(const Maximum& maximum, bool views_differ, bool is_scaled) {
   Lock lock(mutex_);
   const std::size_t count = records_.size();
   Uses uses(count);
   bool is_open = views_differ;
   for (std::size_t t = 0; t < count; ++t) {
-    uses[t] = judged(t, records_[t].use, maximum != nullptr);
+    uses[t] = judged(t, records_[t].use, is_watched_);
     is_open |= records_[t].is_cleared || (uses[t] != Use::unknown && uses[t] < Use::applied);
   }
-  Inclusion inclusion = maximum ? inclusion_ : Inclusion::included;
-  if (maximum && is_open) {
+  Inclusion inclusion = is_watched_ ? inclusion_ : Inclusion::included;
+  if (is_watched_ && is_open) {
     std::vector numbers{static_cast<std::int64_t>(inclusion)};
     for (const Use use : uses) numbers.push_back(static_cast<std::int64_t>(use));
     numbers = unlocked(maximum, lock)(std::move(numbers));
@@ -357,10 +116,11 @@ Accumulating Loop::settle(const Maximum& maximum, bool views_differ, bool is_sca
     const bool has_overflowed = uses[t] == Use::overflowed;
     if (accumulates[t] && (is_scaled || !has_overflowed)) accumulating.emplace(t, has_overflowed);
     records_[t].use = Use::unknown;
-    records_[t].is_passed_over = records_[t].is_stepping = false;
+    records_[t].is_passed_over = records_[t].is_stepping = records_[t].awaits_norm = false;
   }
   end_steps(discarded, accumulates);
   inclusion_ = Inclusion::unknown;
+  events_.clear();
   return accumulating;
 }
 
@@ -386,7 +146,7 @@ void Loop::take_back(std::size_t t, bool sets_aside) {
   spikes_.take_back(t);
   records_[t].is_void = true;
   if (++records_[t].streak != kDiscardPatience) return;
-  advice_.warn(
+  advice_->warn(
       "step after step, the loop clears gradients that no optimizer has applied, so error feedback "
       "takes their passes back. If they do train the model, pass their optimizer to gradwire and "
       "leave them in .grad. If they are never needed, save their bytes with no_sync() or "
@@ -416,7 +176,7 @@ void Loop::judge_step(Stalls& judge, const Numbers& ended, const Uses& discarded
     const std::optional<Trial> trial = trial_of(t);
     if (trial) records_[t].streak = 0;
     if (!trial || !trial->drops_rest) continue;
-    advice_.warn(
+    advice_->warn(
         "the loop skips ordinary batches until their gradient is made smaller, so it seems to "
         "limit the norm. A delivered gradient includes the residual, so it can be far larger than "
         "a dense one. Whenever this happens, the residual is now halved until the loop steps "
@@ -442,8 +202,25 @@ std::optional<Trial> Loop::trial_of(std::size_t t) const {
 
 // --- a backward pass ---------------------------------------------------------------------------
 
-void Loop::begin_pass(const Accumulating& accumulating, bool may_overflow, double loss_scale,
-                      const Maximum& maximum) {
+Pass Loop::begin_pass(const PassStart& start) {
+  if (start.may_have_loaded) align(start.maximum);
+  read_steps();
+  readings_.begin_pass();
+  Pass pass{.accumulating = {}, .loss_scale = start.loss_scale};
+  const bool has_missed = has_followed_.exchange(start.has_joined) || start.has_joined;
+  if (start.may_have_joined) {
+    const Bytes theirs = share_journal(start.has_joined ? Bytes() : journal(start.loss_scale),
+                                       has_missed, start.rank, start.maximum);
+    if (!theirs.empty()) pass.loss_scale = follow(theirs);
+  }
+  pass.accumulating = settle(start.maximum, start.holds_shards || start.may_have_joined,
+                             pass.loss_scale.has_value());
+  prepare(pass, start.maximum);
+  return pass;
+}
+
+/// It is a collective after a spike.
+void Loop::prepare(const Pass& pass, const Maximum& maximum) {
   Lock lock(mutex_);
   for (const auto& [t, own] : clipping_.take_cuts(unlocked(maximum, lock))) {
     cut(t, own);  // A rank whose shards were zero learns of it only now.
@@ -454,15 +231,15 @@ void Loop::begin_pass(const Accumulating& accumulating, bool may_overflow, doubl
   has_uncut_spike_ = has_noted_scale_ = false;
   Flags accumulates(records_.size());
   bool has_open_step = false;
-  for (const auto& [t, has_overflowed] : accumulating) {
+  for (const auto& [t, has_overflowed] : pass.accumulating) {
     accumulates.at(t) = records_[t].accumulates = true;
     records_[t].had_overflow = has_overflowed;
     has_open_step |= records_[t].is_held;
   }
   if (!has_open_step) follow_scale(scale_changes_.take_agreed());
-  scale_changes_.note_announced(loss_scale);
-  may_overflow_ = may_overflow;
-  loss_scale_ = loss_scale;
+  may_overflow_ = pass.loss_scale.has_value();
+  loss_scale_ = pass.loss_scale.value_or(0);
+  scale_changes_.note_announced(loss_scale_);
   clipping_.begin_pass(accumulates);
   spikes_.begin_pass(accumulates);
   backup_.begin_pass(accumulates);
@@ -506,100 +283,56 @@ void Loop::end_bucket(const Numbers& tensors, const Norms& means, DType dtype) {
   }
 }
 
-Findings Loop::own_findings() const {
-  const bool is_incoming = spikes_.sees_spike();
-  return {
-      .has_spike = is_incoming || clipping_.sees_spike(),
-      .has_incoming_spike = is_incoming,
-      .scale_change = scale_changes_.found(),
-      .confirms_scale = scale_changes_.is_confirmed(),
-  };
-}
-
-std::string Loop::take_findings(const Findings& findings) {
-  clipping_.set_spike(findings.has_spike);
-  has_incoming_spike_ = findings.has_incoming_spike;
-  const double factor = findings.confirms_scale ? findings.scale_change : 0;
-  scale_changes_.agree(factor);
-  if (factor == 0 || std::max(factor, 1 / factor) <= ScaleChanges::kMostFollowed) return {};
-  return formatted(
-      "the loop's loss scale has changed by a factor of {:.3g}, so the residuals, which were kept "
-      "in the old scale, have spoiled the last steps. Pass the scale to set_loss_scale() before "
-      "each backward pass, or divide the loss instead of the gradients",
-      factor);
-}
-
-Findings Loop::findings() const {
+Vote Loop::vote(bool compares_runs) const {
   const Lock lock(mutex_);
-  return own_findings();
-}
-
-std::string Loop::agree(const Findings& of_all_ranks) {
-  const Lock lock(mutex_);
-  return take_findings(of_all_ranks);
-}
-
-// Positive doubles have the order of their bits.
-std::vector<std::int64_t> Loop::vote(bool compares_runs) const {
-  const Lock lock(mutex_);
-  const Findings own = own_findings();
-  std::vector<std::int64_t> numbers(kVoteFields);
-  numbers[kSpikeVote] = (own.has_spike ? 1 : 0) + (own.has_incoming_spike ? 1 : 0);
-  numbers[kScaleVote] = std::bit_cast<std::int64_t>(own.scale_change);
-  numbers[kConfirmingVote] = own.confirms_scale ? 1 : 0;
-  numbers[kChecksumVote] = stalls_.checksum();
-  numbers[kNegatedChecksumVote] = -numbers[kChecksumVote];
+  Vote vote(kVoteFields);
+  vote[kSpikeVote] = clipping_.sees_spike() ? 1 : 0;
+  if (spikes_.sees_spike()) vote[kSpikeVote] = kIncomingSpike;
+  vote[kScaleVote] = std::bit_cast<std::int64_t>(scale_changes_.found());
+  vote[kConfirmingVote] = scale_changes_.is_confirmed() ? 1 : 0;
+  vote[kChecksumVote] = stalls_.checksum();
+  vote[kNegatedChecksumVote] = -vote[kChecksumVote];
+  const bool has_trace = compares_runs && trace_ != 0;
+  vote[kTraceVote] = has_trace ? static_cast<std::int64_t>(trace_) : kAbstention;
+  vote[kNegatedTraceVote] = has_trace ? -vote[kTraceVote] : kAbstention;
   for (const Record& record : records_)
-    if (options_.has_state) numbers.push_back(std::bit_cast<std::int64_t>(record.norm));
-  const auto trace = static_cast<std::int64_t>(trace_);
-  if (compares_runs)
-    for (const std::int64_t own_trace : {trace, -trace})
-      numbers.push_back(trace != 0 ? own_trace : kAbstention);
-  return numbers;
+    if (options_.has_state) vote.push_back(std::bit_cast<std::int64_t>(record.norm));
+  return vote;
 }
 
-std::string Loop::take_vote(const std::vector<std::int64_t>& joined) {
-  const Lock lock(mutex_);
+void Loop::take_vote(const Vote& joined) {
   for (std::size_t t = 0; t < records_.size() && options_.has_state; ++t)
     records_[t].norm = std::bit_cast<double>(joined.at(kVoteFields + t));
   if (joined.at(kChecksumVote) != -joined.at(kNegatedChecksumVote)) {
-    // Some ranks have run out of data, or have loaded the states of different shards.
+    // Some ranks have loaded the states of different shards, or have judged a step differently.
     stalls_ = Stalls(tensors_, /*has_residuals=*/true);
     for (Record& record : records_) record.step_norm.reset();
   }
-  const std::size_t at = kVoteFields + (options_.has_state ? records_.size() : 0);
-  if (const std::int64_t trace = at < joined.size() ? joined[at] : kAbstention;
-      trace != kAbstention) {
-    if (trace != -joined.at(at + 1)) {
-      return "the ranks have loaded states of different runs; load each rank's own state from one "
-             "checkpoint, or rank 0's on all ranks";
-    }
+  if (const std::int64_t trace = joined.at(kTraceVote); trace != kAbstention) {
+    if (trace != -joined.at(kNegatedTraceVote)) return;
     trace_ = static_cast<std::uint64_t>(trace);
   }
-  return take_findings({
-      .has_spike = joined[kSpikeVote] != 0,
-      .has_incoming_spike = joined[kSpikeVote] == 2,
-      .scale_change = std::bit_cast<double>(joined[kScaleVote]),
-      .confirms_scale = joined[kConfirmingVote] != 0,
-  });
+  clipping_.set_spike(joined[kSpikeVote] != 0);
+  has_incoming_spike_ = joined[kSpikeVote] == kIncomingSpike;
+  scale_changes_.agree(scale_change_of(joined));
 }
 
-Numbers Loop::end_pass(const PassEnd& end) {
+void Loop::end_pass(const PassEnd& end) {
   const Lock lock(mutex_);
+  if (!end.vote.empty()) take_vote(end.vote);
   LossyState& state = tensors_.state();
   for (const std::size_t t : end.unused) state.undo(tensors_[t].name);
   momenta_.set_delays(end.delays ? *end.delays : state.delays(end.keep));
   state.end_step(/*applied=*/!end.has_failed && !end.overflows);
-  advice_.warn(lossy::method_warning(state, has_adam_));
+  advice_->warn(lossy::method_warning(state, has_adam_));
   end.has_failed ? fail_pass() : commit_pass(end);
-  Numbers inexact;
+  inexact_.clear();
   for (std::size_t t = 0; t < records_.size(); ++t) {
     Record& record = records_[t];
-    if (clipping_.is_inexact(t) && !end.has_failed) inexact.push_back(t);
+    if (clipping_.is_inexact(t) && !end.has_failed) inexact_.push_back(t);
     record.is_in_pass = record.accumulates = record.had_overflow = false;
     record.norm = 0;
   }
-  return inexact;
 }
 
 /// The ranks may have begun different buckets. That has changed only their own residuals, whereas
@@ -656,21 +389,25 @@ void Loop::commit_pass(const PassEnd& end) {
   }
 }
 
-std::optional<Outcome> Loop::outcome() const {
-  const Lock lock(mutex_);
-  return is_watched_ || has_optimizer_ ? check_.outcome() : std::nullopt;
-}
-
-std::vector<std::string> Loop::take_warnings() {
-  const Lock lock(mutex_);
-  return advice_.take();
-}
-
 // --- checkpoints -------------------------------------------------------------------------------
+
+std::unique_ptr<Settlement> Loop::save(Probe* probe, bool holds_shards, unsigned world) {
+  read_steps();
+  Lock lock(mutex_);
+  if (probe == nullptr)
+    return std::make_unique<Settlement>(history_without(Flags(records_.size()), stalls_));
+  std::vector<Sight> sights;
+  if (is_watched_) {
+    const Numbers pending = in_sight();
+    lock.unlock();
+    sights = probe->sights(pending);
+    lock.lock();
+  }
+  return settle_for_now(sights, holds_shards, world);
+}
 
 std::unique_ptr<Settlement> Loop::settle_for_now(const std::vector<Sight>& sights,
                                                  bool holds_shards, unsigned world) {
-  const Lock lock(mutex_);
   const std::size_t count = records_.size();
   Uses uses = is_watched_ ? uses_after(sights) : Uses(count);
   Uses discarded(count);
@@ -735,13 +472,12 @@ History Loop::history_without(const Flags& is_discarded, const Stalls& stalls) c
   return history;
 }
 
-History Loop::history() const {
-  const Lock lock(mutex_);
-  return history_without(Flags(records_.size()), stalls_);
-}
-
 void Loop::load(const History& history) {
+  readings_.clear();
   const Lock lock(mutex_);
+  events_.clear();
+  inexact_.clear();
+  has_followed_ = false;
   for (Record& record : records_)
     record = {.is_held = record.is_held, .is_replicated = record.is_replicated};
   momenta_.load(history);
@@ -750,7 +486,7 @@ void Loop::load(const History& history) {
   (spikes_ = Spikes(tensors_)).load(history);
   (clipping_ = Clipping(tensors_)).load(history);
   (stalls_ = Stalls(tensors_, /*has_residuals=*/true)).load(history);
-  (check_ = OutcomeCheck(tensors_, advice_)).load(history);
+  (check_ = OutcomeCheck(tensors_, *advice_)).load(history);
   scale_changes_.load(history);
   sums_ = Sums();
   sums_elsewhere_ = history.sums_elsewhere;
@@ -760,6 +496,7 @@ void Loop::load(const History& history) {
   has_noted_scale_ = has_incoming_spike_ = has_overflowed_ = false;
 }
 
+/// Makes ranks that have loaded different histories decide alike.
 void Loop::align(const Maximum& maximum) {
   Lock lock(mutex_);
   const std::int64_t checksum = stalls_.checksum();
@@ -771,6 +508,7 @@ void Loop::align(const Maximum& maximum) {
 }
 
 void Loop::close() {
+  readings_.clear();
   const Lock lock(mutex_);
   backup_.release();
   sums_ = Sums();

@@ -1,5 +1,6 @@
 // Follows a training loop under a lossy method, so that error feedback loses and invents no
-// gradient. A front end reports what it sees as numbers, and this class acts on the method's state.
+// gradient. A front end reports the loop's events, and answers through a Probe what this class asks
+// about the gradients. This class then acts on the method's state.
 //
 // A backward pass counts unless its optimizer is seen to step without it. If a loop clears a
 // gradient while the weights stay unchanged, that step is still to come. The pass is then set
@@ -37,15 +38,16 @@
 // A tensor that does not accumulate has ended a step, of which OutcomeCheck and Stalls are told.
 #pragma once
 
+#include <atomic>
 #include <mutex>
 
 #include "training/backup.h"
-#include "training/momenta.h"
+#include "training/journal.h"
 #include "training/outcome.h"
 #include "training/scale_changes.h"
 #include "training/settlement.h"
 #include "training/stalls.h"
-#include "training/sums.h"
+#include "training/vote.h"
 
 namespace gradwire::training {
 
@@ -60,22 +62,14 @@ enum class Use : std::uint8_t {
   overflowed,  ///< The same, and it is not finite.
 };
 
-/// What a front end finds of a pending tensor before a backward pass.
-struct Sight {
-  std::size_t tensor = 0;
-  std::optional<double> size;  ///< This is any norm of its gradient, if it has one.
-  bool has_moved = false;      ///< Its weights have changed since the last pass.
-  /// They have changed without a step. The pass has served a purpose, but does not count.
-  bool is_probe = false;
-};
-
-/// What a rank has found in a pass. The ranks combine each field by its maximum.
-struct Findings {
-  bool has_spike = false;           ///< A gradient or a mean was far larger than usual.
-  bool has_incoming_spike = false;  ///< A gradient was.
-  // See ScaleChanges.
-  double scale_change = 0;
-  bool confirms_scale = false;
+/// What a front end can know of some tensors.
+enum class Fact : std::uint8_t {
+  watched,      ///< It will call `before_pass`. This holds for all tensors.
+  replicated,   ///< Other groups of ranks have copies, so the state must not follow these norms.
+  held,         ///< The steps of their optimizer are seen.
+  bound,        ///< The same for the given optimizer, which has yet to step; see Momenta::bind.
+  stepped_by,   ///< The given optimizer applies their next means; see Momenta::hand_over.
+  no_momentum,  ///< The method must apply none.
 };
 
 /// The tensors that accumulate, and for each whether an earlier pass of the step has overflowed.
@@ -88,7 +82,24 @@ struct LoopOptions {
   CheapCopies cheap_copies = {};
 };
 
+struct PassStart {
+  Maximum maximum;
+  std::optional<double> loss_scale = {};  ///< With one, what is not finite skips the step.
+  bool holds_shards = false;              ///< Each rank has another part of the means.
+  bool may_have_loaded = false;           ///< The ranks may have loaded different histories.
+  /// Some ranks may have run out of data, and get a journal through `maximum`.
+  bool may_have_joined = false;
+  bool has_joined = false;  ///< This rank is one of them.
+  unsigned rank = 0;
+};
+
+struct Pass {
+  Accumulating accumulating;
+  std::optional<double> loss_scale;  ///< On a rank that has joined, it is an active rank's.
+};
+
 struct PassEnd {
+  Vote vote = {};  ///< It is that of all ranks, or empty if they have not voted.
   bool has_failed = false;
   bool overflows = false;  ///< This holds for any rank.
   Numbers unused = {};     ///< No rank has used these.
@@ -100,112 +111,82 @@ struct PassEnd {
 };
 // NOLINTEND(readability-redundant-member-init)
 
-/// Any thread may call it. No lock is held during a collective.
+/// How an optimizer must apply the means. Factors of 1 and delays of 0 are left out.
+struct Adaptation {
+  Norms mean_factors;  ///< The step divides by these.
+  Norms delays;        ///< It compensates these.
+};
+
+struct Status {
+  Numbers pending;           ///< The means of these have reached no optimizer yet.
+  bool is_stepping = false;  ///< An optimizer is applying a mean right now.
+  std::optional<Outcome> outcome;
+  // See Momenta. These two are among the tensors that were asked about.
+  Numbers under_adam;
+  Numbers need_method;
+};
+
+/// Any thread may call it. No lock is held during a collective or a call of a Probe.
 class Loop {
  public:
-  /// The state must outlive it. All ranks list the tensors in the same order.
-  Loop(LossyState& state, std::vector<LossyTensor> tensors, const LoopOptions& options);
+  /// The state and the advice must outlive it. All ranks list the tensors in the same order. It
+  /// takes what has been described to an `earlier` loop, which has the same tensors.
+  Loop(LossyState& state, std::vector<LossyTensor> tensors, const LoopOptions& options,
+       Advice& advice, const Loop* earlier = nullptr);
   ~Loop() = default;
   Loop(const Loop&) = delete;
   Loop& operator=(const Loop&) = delete;
   Loop(Loop&&) = delete;
   Loop& operator=(Loop&&) = delete;
 
-  bool has_state() const noexcept { return options_.has_state; }
+  /// Returns those of the tensors whose momentum the method has taken over from the optimizer.
+  Numbers describe(Fact fact, const Numbers& tensors, const Optimizer& optimizer = {});
+  /// It covers the pending ones of `scaled` and of `delayed`, which this optimizer steps.
+  Adaptation adapt(const Numbers& scaled, const Numbers& delayed, const Optimizer& optimizer);
+  Status status(const Numbers& asked = {}, bool has_saved_momentum = false) const;
 
-  // --- what the front end knows -----------------------------------------------------------------
+  // --- the loop's events ------------------------------------------------------------------------
 
-  /// Takes all of that from a loop with the same tensors and another state.
-  void inherit(const Loop& other);
-  /// From now on, the front end reports its sights before each pass.
-  void watch();
-  bool is_watched() const;
-  /// Other groups of ranks have copies of these, so their state must not follow this group's norms.
-  void set_replicated(const Numbers& tensors);
-  /// The steps of these tensors' optimizer are seen.
-  void hold(const Numbers& tensors);
-  /// The same for an optimizer that has yet to step; see Momenta::bind.
-  void bind(const Numbers& tensors, const Optimizer& optimizer);
-  /// See Momenta. It returns the tensors whose momentum the method has taken over.
-  Numbers hand_over(const Numbers& tensors, const Optimizer& optimizer);
-  std::map<std::size_t, std::pair<double, bool>> overrides() const;
-  void set_overrides(const std::map<std::size_t, std::pair<double, bool>>& overrides);
-  Numbers under_adam() const;
-  bool needs_method(std::size_t t, bool has_saved_momentum) const;
-
-  // --- between passes ---------------------------------------------------------------------------
-
-  /// The means of these have reached no optimizer yet.
-  Numbers pending() const;
-  bool is_pending(std::size_t t) const;
-  /// Returns the tensors whose means the loop has newly cleared. Pass their samples on.
-  Numbers look(const std::vector<Sight>& sights);
-  void note_cleared(std::size_t t, std::span<const float> sample);
-  /// Tells whether an optimizer that is not seen has changed the weights.
-  bool has_unseen_optimizer() const;
-
-  /// An optimizer's step begins with gradients for `given`, and without any for `missing`.
-  /// Returns the given ones that are pending. Pass their norms to `note_applied`.
-  Numbers begin_step(const Numbers& given, const Numbers& missing);
-  /// Returns those of the tensors whose means were cleared before. Pass their samples on.
-  Numbers cleared(const Numbers& tensors) const;
-  /// For the pending ones, these return the factors of the means that the step must divide by, and
-  /// the delays that it must compensate. They leave out factors of 1 and delays of 0.
-  Norms mean_factors(const Numbers& tensors) const;
-  Norms delays(const Numbers& tensors, const Optimizer& optimizer);
-  /// Tells whether an optimizer is applying a mean right now.
-  bool is_stepping() const;
-  void end_step();
-
-  // A device's numbers may arrive as late as the next pass, in this order.
-  void note_measured(const Norms& norms);
-  void note_sums(const std::vector<Sums::Sample>& samples);
-  void note_applied(const Norms& norms);
-
+  /// It precedes any backward pass, also a local one. Tells whether an optimizer that is not seen
+  /// has changed the weights.
+  bool before_pass(Probe& probe);
+  /// The means are in `.grad`.
+  void after_pass(Probe& probe);
+  /// An optimizer's step begins with gradients for `given`, and without any for `missing`. Without
+  /// a probe, they count as applied. Returns the given ones that are pending.
+  Numbers before_step(const Numbers& given, const Numbers& missing, Probe* probe);
+  /// Tells whether a mean has been applied.
+  bool after_step();
   /// Takes back the passes since these tensors' last step, for a loop that says so.
   void discard(const Numbers& tensors);
 
-  // --- a backward pass --------------------------------------------------------------------------
+  // --- the buckets of a pass, which all ranks exchange ------------------------------------------
 
-  /// Acts on what the loop has done since the last pass. Without `maximum` the ranks cannot compare
-  /// notes, and all passes count. `views_differ`: each rank has another part of the means, or some
-  /// have run out of data and see no loop. The ranks then compare notes in every pass.
-  Accumulating settle(const Maximum& maximum, bool views_differ, bool is_scaled);
-  /// It follows `settle`, and is a collective after a spike. With `may_overflow`, a gradient that
-  /// is not finite skips the step. `loss_scale` is 0 if the loop has announced none.
-  void begin_pass(const Accumulating& accumulating, bool may_overflow, double loss_scale,
-                  const Maximum& maximum);
+  /// Acts on what the loop has done since the last pass. It is a collective where ranks may differ.
+  Pass begin_pass(const PassStart& start);
   /// Call it before the method gets these tensors. This rank has not used the `idle` ones.
   void begin_bucket(const Numbers& tensors, const Numbers& idle);
   /// Takes the norms of the means that this rank has. They are scaled and stored in `dtype`.
   void end_bucket(const Numbers& tensors, const Norms& means, DType dtype);
+  /// With `compares_runs`, ranks that have resumed from different runs get a refusal.
+  Vote vote(bool compares_runs) const;
+  /// Ends the method's step.
+  void end_pass(const PassEnd& end);
 
-  /// These serve ranks that all have the whole means, and so the same norms.
-  Findings findings() const;
-  /// Returns why the pass must fail, alike on all ranks, or else nothing.
-  std::string agree(const Findings& of_all_ranks);
-  /// These serve any ranks, which combine the numbers by their maximum. With `compares_runs`, ranks
-  /// that have resumed from different runs fail.
-  std::vector<std::int64_t> vote(bool compares_runs) const;
-  std::string take_vote(const std::vector<std::int64_t>& joined);
+  // --- ranks that have joined -------------------------------------------------------------------
 
-  /// Ends the method's step. Returns the tensors whose gradients the front end should measure.
-  Numbers end_pass(const PassEnd& end);
-
-  std::optional<Outcome> outcome() const;
-  std::vector<std::string> take_warnings();
+  /// Returns the events since the last pass began, and what has been described.
+  Bytes journal(std::optional<double> loss_scale);
+  /// Takes another rank's, and returns its loss scale. Events that this rank has had change
+  /// nothing.
+  std::optional<double> follow(ByteSpan journal);
 
   // --- checkpoints ------------------------------------------------------------------------------
 
-  /// Changes the state as the next pass would, as far as this rank can tell, for a checkpoint.
-  /// `sights` is empty if the loop is not watched.
-  std::unique_ptr<Settlement> settle_for_now(const std::vector<Sight>& sights, bool holds_shards,
-                                             unsigned world);
-  History history() const;
+  /// With a probe, it changes the state as the next pass would, as far as this rank can tell.
+  std::unique_ptr<Settlement> save(Probe* probe, bool holds_shards = false, unsigned world = 1);
   /// Forgets all pending passes. Call it once the state has been loaded.
   void load(const History& history);
-  /// Makes ranks that have loaded different histories decide alike.
-  void align(const Maximum& maximum);
   /// Frees the copies of the state.
   void close();
 
@@ -228,6 +209,7 @@ class Loop {
     Use use = Use::unknown;
     bool is_passed_over = false;
     bool is_stepping = false;
+    bool awaits_norm = false;  ///< What its step was given has yet to be read.
     // These describe the running pass.
     bool is_in_pass = false;
     bool accumulates = false;
@@ -237,7 +219,22 @@ class Loop {
 
   static Maximum unlocked(const Maximum& maximum, Lock& lock);
   Numbers where(bool Record::* flag) const;
+  void hold(const Numbers& tensors);
+  Numbers in_sight() const;
   Uses uses_after(const std::vector<Sight>& sights) const;
+  Numbers look(const std::vector<Sight>& sights);
+  Numbers begin_step(const Numbers& given, const Numbers& missing);
+  void read_steps();
+  void note_applied(const Norms& norms);
+  void apply(const Journal::Look& event);
+  void apply(const Journal::StepBegin& event) { begin_step(event.given, event.missing); }
+  void apply(const Steps& steps);
+  void apply(const Journal::StepEnd& event);
+  void apply(const Journal::Discard& event);
+  void record(Journal::Event event);
+  void align(const Maximum& maximum);
+  Accumulating settle(const Maximum& maximum, bool views_differ, bool is_scaled);
+  void prepare(const Pass& pass, const Maximum& maximum);
   Use judged(std::size_t t, Use use, bool may_take_back) const;
   bool takes_back(std::size_t t, Use use) const;
   bool includes_cleared(Inclusion inclusion) const;
@@ -248,16 +245,17 @@ class Loop {
   std::optional<Trial> trial_of(std::size_t t) const;
   void cut(std::size_t t, double cut);
   void follow_scale(double factor);
-  Findings own_findings() const;
-  std::string take_findings(const Findings& findings);
+  void take_vote(const Vote& joined);
   void fail_pass();
   void commit_pass(const PassEnd& end);
+  std::unique_ptr<Settlement> settle_for_now(const std::vector<Sight>& sights, bool holds_shards,
+                                             unsigned world);
   History history_without(const Flags& is_discarded, const Stalls& stalls) const;
 
   mutable std::mutex mutex_;
   Tensors tensors_;
   LoopOptions options_;
-  Advice advice_;
+  Advice* advice_;
   std::vector<Record> records_;
   Momenta momenta_;
   Backup backup_;
@@ -267,7 +265,11 @@ class Loop {
   ScaleChanges scale_changes_;
   Sums sums_;
   OutcomeCheck check_;
+  Readings readings_;
+  std::vector<Journal::Event> events_;  ///< They have come since the last pass began.
+  Numbers inexact_;  ///< The last pass has left other gradients of these than the means.
 
+  std::atomic<bool> has_followed_ = false;  ///< `has_joined` has held for the last pass.
   bool is_watched_ = false;
   bool has_optimizer_ = false;
   bool has_adam_ = false;

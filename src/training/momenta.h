@@ -40,6 +40,12 @@ class Momenta {
     friend bool operator==(const Override&, const Override&) = default;
   };
 
+  /// What has been decided for a tensor.
+  struct Choice {
+    std::optional<Override> applied;
+    bool has_none = false;  ///< The optimizer that stepped last has handed over no momentum.
+  };
+
   Momenta(const Tensors& tensors, Advice& advice)
       : tensors_(&tensors), advice_(&advice), records_(tensors.size()) {}
   /// Takes what is known of the optimizers from an object for the same tensors.
@@ -50,8 +56,15 @@ class Momenta {
   void bind(std::size_t t, const Optimizer& optimizer);
   /// Decides who applies the momentum from the next pass on. Tells whether the method does.
   bool hand_over(std::size_t t, const Optimizer& optimizer);
-  const std::optional<Override>& override_of(std::size_t t) const { return records_[t].applied; }
-  void set_override(std::size_t t, const Override& applied) { records_.at(t).applied = applied; }
+  void turn_off(std::size_t t) { records_.at(t).applied = Override(); }
+  Choice choice(std::size_t t) const {
+    return {.applied = records_[t].applied, .has_none = records_[t].has_none};
+  }
+  /// Takes another rank's.
+  void set_choice(std::size_t t, const Choice& choice) {
+    records_.at(t).applied = choice.applied;
+    records_[t].has_none = choice.has_none;
+  }
   /// Tells whether a tensor has no momentum in any step, because of a bound Adam.
   bool is_under_adam(std::size_t t) const { return records_[t].bound == Bound::adam; }
   /// Tells whether a tensor would lose its momentum if it went past the method.
@@ -76,7 +89,7 @@ class Momenta {
   struct Record {
     std::optional<Override> applied;
     Bound bound = Bound::no_momentum;
-    bool has_none = false;  ///< The optimizer that stepped last has handed over no momentum.
+    bool has_none = false;
     double mean_factor = 1;
     double delay = 0;
     bool compensates = false;

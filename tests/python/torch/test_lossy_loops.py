@@ -352,6 +352,35 @@ def test_a_skipped_batch_stays_out_of_the_weights_under_join_and_after_it():
     assert one == other
 
 
+def what_is_learned_under_join(rank, world):
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(64, 64, bias=False))
+    optimizer = SGD(model.parameters(), 0.01, 0.9)
+    state = attach(model, "dgc(warmup=0)", optimizer=optimizer)
+    torch.manual_seed(1 + rank)
+
+    def train(sizes):
+        for size in sizes:
+            optimizer.zero_grad()
+            model(size * torch.randn(8, 64)).square().mean().backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            if size != 2:
+                optimizer.step()
+
+    with model.join():
+        train([1, 1, 1, 2, 1, 30, 1, 2, 1][: (2, 9)[rank]])
+    train([1])
+    (lossy,) = state._lossy_states()
+    history = lossy.passes.loop.save().history
+    return history.ratios, history.trials, history.norms, history.momentum
+
+
+def test_a_rank_that_has_joined_learns_what_the_others_do_with_the_means():
+    one, other = successes(run_ranks(what_is_learned_under_join, 2))
+    assert len(one[0]["weight"]) > 3
+    assert one == other
+
+
 def check_unusual_gradients(rank, world):
     for module, x in [
         (torch.nn.Embedding(50, 40, sparse=True), torch.tensor([rank, 7])),

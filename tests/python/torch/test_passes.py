@@ -9,8 +9,7 @@ from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, check_arguments
 from gradwire.torch._loop import passes as passes_module
-from gradwire.torch._loop.passes import Passes
-from gradwire.torch._loop.samples import GradientSamples
+from gradwire.torch._loop.passes import Passes, Probe
 from gradwire.torch._lossy.means import LossyMeans
 from gradwire.torch._session.saved_loop import _history_of
 from lossy_training import run_in_lockstep
@@ -43,19 +42,18 @@ class Driver:
         self.state = self.means.state
         self.bucket = _core.LossyBucket(self.state, 0, "f32", [(n, SHAPE, False) for n in NAMES])
         self.passes = Passes(self.means, NAMES)
-        self.core = self.passes.loop
-        self.core.watch()
-        self.core.set_replicated(self.passes.numbers_of(replicated))
+        self.core, self.loss_scale = self.passes.loop, None
+        self.passes.watch()
+        self.core.describe(_core.Fact.replicated, self.passes.numbers_of(replicated))
         sgd = _core.Optimizer(_core.OptimizerKind.sgd, "SGD", 0, False, False, False)
-        self.core.bind(self.passes.numbers_of(held), sgd)
+        self.core.describe(_core.Fact.bound, self.passes.numbers_of(held), sgd)
         self.train(steps)
 
     def begin(self, maximum=list, overflows=False):
         """Begin a pass, which settles the one before it. Return the parameters that accumulate."""
-        self.passes.look_before_pass(self.parameters)
-        self.passes.begin_pass()
-        accumulating = self.core.settle(maximum, views_differ=False, is_scaled=True)
-        self.core.begin_pass(accumulating, overflows, 0, list)
+        self.passes.before_pass(self.parameters)
+        self.loss_scale = 1.0 if overflows else self.loss_scale
+        accumulating, _ = self.core.begin_pass(maximum, self.loss_scale)
         self.passes.log_warnings()
         return {NAMES[t]: has_overflowed for t, has_overflowed in accumulating.items()}
 
@@ -68,7 +66,7 @@ class Driver:
     def fail(self, size=1.0):
         self.begin()
         self.exchange(size * torch.stack([SLOPE, SLOPE]))
-        self.core.end_pass(True, False, [], [], None, None)
+        self.core.end_pass([], True, False, [], [], None, None)
         self.clear()
 
     def backward(self, size=1.0, *, slope=SLOPE, overflows=False, **others_findings):
@@ -77,19 +75,19 @@ class Driver:
         vote = self.core.vote(compares_runs=True)
         for field, value in others_findings.items():
             vote[VOTES[field]] = value
-        assert not self.core.take_vote(vote)
-        self.passes.inexact = self.core.end_pass(False, overflows, [], [], None, None)
+        assert not _core.refusal_of(vote)
+        self.core.end_pass(vote, False, overflows, [], [], None, None)
         if overflows:
             means.fill_(torch.nan)
         for parameter, mean in zip(self.parameters.values(), means, strict=True):
             parameter.grad = mean if parameter.grad is None else parameter.grad + mean
-        self.passes.look_after_pass(self.parameters, None)
+        self.passes.after_pass(self.parameters, None)
         self.passes.look_at_weights(self.parameters)
 
     def step(self):
-        self.passes.look_before_step(dict(enumerate(self.parameters.values())), None)
+        self.passes.before_step(dict(enumerate(self.parameters.values())), None)
         self.move_weights()
-        self.core.end_step()
+        self.core.after_step()
 
     def move_weights(self):
         for parameter in self.parameters.values():
@@ -123,9 +121,9 @@ class Driver:
 def test_an_applied_pass_counts_and_is_no_longer_pending():
     loop = Driver()
     loop.backward()
-    assert loop.core.pending() == NUMBERS
+    assert loop.core.status().pending == NUMBERS
     loop.step()
-    assert not loop.core.pending()
+    assert not loop.core.status().pending
     loop.assert_counts(4)
 
 
@@ -159,7 +157,7 @@ def test_a_cleared_pass_returns_if_the_step_includes_it():
         parameter.grad += first[name]
     loop.step()
     loop.assert_counts(5)
-    assert loop.core.history().sums
+    assert loop.core.save().history.sums
 
 
 EDITS = {
@@ -197,7 +195,7 @@ def sums_elsewhere(loop, weight, edit):
         edit(parameter)
     loop.step()
     loop.begin()
-    return loop.core.history().sums
+    return loop.core.save().history.sums
 
 
 @pytest.mark.parametrize("edit", EDITS)
@@ -224,30 +222,33 @@ def test_a_sample_of_a_large_tensor_finds_a_sum_in_another_memory_format(weight)
     parameter = torch.zeros(shape).to(memory_format=torch.channels_last)
     means = torch.randn(2, *shape, generator=random)
     means *= means.abs() > 3.3  # This keeps one element in a thousand.
-    core = _core.Loop(_core.LossyState(TOPK, 0, 1), [("w", shape)], True, 1, (0, 0))
-    core.bind([0], _core.Optimizer(_core.OptimizerKind.sgd, "SGD", 0, False, False, False))
-    samples = GradientSamples(core, 1)
+    core = _core.Loop(_core.LossyState(TOPK, 0, 1), [("w", shape)], True, 1, (0, 0), _core.Advice())
+    core.describe(
+        _core.Fact.bound,
+        [0],
+        _core.Optimizer(_core.OptimizerKind.sgd, "SGD", 0, False, False, False),
+    )
+    probe = Probe({0: parameter}, 1)
     for mean in means:
-        samples.note_cleared(core.look([_core.Sight(0, None, False)]))
-        core.settle(list, views_differ=False, is_scaled=False)
+        parameter.grad = None
+        core.before_pass(probe)
+        core.begin_pass(list)
         core.begin_bucket([0], [])
-        core.end_pass(False, False, [], [], None, None)
+        core.end_pass([], False, False, [], [], None, None)
         parameter.grad = mean.to(memory_format=torch.channels_last)
-        samples.note_pass({0: parameter})
+        core.after_pass(probe)
     parameter.grad = weight * means[0] + means[1] + 0.01
-    samples.note_step({0: parameter})
-    samples.read_steps()
-    core.note_applied([(0, 1.0)])
-    core.settle(list, views_differ=False, is_scaled=False)
-    assert core.history().sums == bool(weight)
+    core.before_step([0], [], probe)
+    core.begin_pass(list)
+    assert core.save().history.sums == bool(weight)
 
 
 def test_a_pass_counts_if_the_weights_have_moved_without_a_step():
     loop = Driver()
     loop.backward()
     loop.move_weights()
-    loop.passes.look_before_pass(loop.parameters)
-    assert loop.core.has_unseen_optimizer
+    _, has_unseen_optimizer = loop.passes.before_pass(loop.parameters)
+    assert has_unseen_optimizer
     loop.assert_counts(4)
 
 
@@ -264,9 +265,7 @@ def applied_on_another_rank(numbers):
     return [numbers[0], *[APPLIED] * len(NAMES)]
 
 
-@pytest.mark.parametrize(
-    ("held", "maximum"), [((), list), (NAMES, None), (NAMES, applied_on_another_rank)]
-)
+@pytest.mark.parametrize(("held", "maximum"), [((), list), (NAMES, applied_on_another_rank)])
 def test_a_cleared_pass_stays_unless_all_ranks_know_that_no_optimizer_had_it(held, maximum):
     loop = Driver(held=held, steps=0)
     loop.skip(1)
@@ -283,7 +282,7 @@ def test_a_failed_step_leaves_no_trace_and_is_not_pending(earlier_passes, size):
     for _ in range(earlier_passes):
         loop.backward()
     loop.fail(size)
-    assert not loop.core.pending()
+    assert not loop.core.status().pending
     loop.assert_counts(3)
 
 
@@ -310,7 +309,7 @@ def test_a_checkpoint_leaves_out_a_gradient_that_is_still_there():
     loop = Driver()
     before = loop.residual()
     loop.backward()
-    settlement = loop.passes.settle_for_now(loop.parameters, holds_shards=False)
+    settlement = loop.passes.save(loop.parameters, holds_shards=False)
     assert torch.equal(loop.residual(), before)
     settlement.restore()
     loop.step()
@@ -456,7 +455,7 @@ def test_a_checkpoint_at_any_point_of_a_stall_resumes_bit_for_bit(saved_at):
     unsaved, saved, resumed = Driver(), Driver(), Driver(steps=0)
     follow(unsaved, skips[:saved_at])
     follow(saved, skips[:saved_at])
-    settlement = saved.passes.settle_for_now(saved.parameters, holds_shards=False)
+    settlement = saved.passes.save(saved.parameters, holds_shards=False)
     resumed.state.load(saved.state.save())
     resumed.core.load(settlement.history)
     settlement.restore()
@@ -475,9 +474,9 @@ def test_steps_are_counted_and_not_their_micro_batches(skips):
     for _ in range(skips):
         loop.backward(overflows=True)
         loop.skip(1)
-    assert loop.core.outcome is None
+    assert loop.core.status().outcome is None
     loop.begin()
-    assert loop.core.outcome.skipped == skips / WINDOW
+    assert loop.core.status().outcome.skipped == skips / WINDOW
     assert len(loop.warnings) == (skips > 30)
 
 
@@ -487,7 +486,7 @@ def test_any_number_of_micro_batches_is_no_skipped_step():
         loop.backward()
     loop.step()
     loop.train(WINDOW)
-    assert loop.core.outcome.skipped == 0
+    assert loop.core.status().outcome.skipped == 0
     assert not loop.warnings
 
 
@@ -506,6 +505,6 @@ def test_a_checkpoint_takes_zeroed_shards_for_a_skip_if_they_are_many_or_follow_
     for name in zeroed:
         driver.parameters[name].grad.zero_()
     driver.step()
-    settlement = driver.passes.settle_for_now(driver.parameters, holds_shards=True)
+    settlement = driver.passes.save(driver.parameters, holds_shards=True)
     assert torch.equal(driver.residual(), before if is_taken_back else after)
     settlement.restore()

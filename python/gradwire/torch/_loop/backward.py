@@ -16,11 +16,12 @@ from functools import partial
 import numpy as np
 import torch
 
+from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._layout import ALL_REDUCE, Layout
 from gradwire.torch._loop.reducer import LossyReducer
-from gradwire.torch._loop.votes import ABSTENTION, EndVote, JoinVote
+from gradwire.torch._loop.votes import EndVote
 from gradwire.torch._lossy import shared_state
 from gradwire.torch._lossy.bucketing import PendingMean, Start
 from gradwire.torch._lossy.facts import fingerprint
@@ -38,6 +39,7 @@ class BackwardPass:
         # This tells for each parameter that accumulates whether an earlier micro-batch overflowed.
         self._accumulating: dict[str, bool] = {}
         self._agreement = ""
+        self._vote: list[int] = []  # This is the core's, of all ranks.
         self._names: list[str] = []
         self._idle: set[str] = set()  # This rank has not used these parameters.
         self._held: list[PendingMean] = []  # These wait until all ranks' findings are known.
@@ -47,43 +49,28 @@ class BackwardPass:
         lossy, watch = self._lossy, self._lossy.watch
         lossy.scale.begin_pass()
         lossy.bucketing.begin_pass(self._maximum)
-        if lossy.is_starting and not self._means.is_stateless:
-            self._align_loaded_states()
+        may_have_loaded = lossy.is_starting and not self._means.is_stateless
         lossy.is_starting = False
-        has_joined = _compat.may_have_joined_ranks(lossy.model and lossy.model())
-        maximum = self._maximum if self._loop.is_watched else None
-        is_scaled = lossy.scale.divisor is not None
-        self._passes.begin_pass()
-        numbered = self._loop.settle(maximum, lossy.holds_shards or has_joined, is_scaled)
-        accumulating = {self._passes.names[t]: overflowed for t, overflowed in numbered.items()}
-        watch.carried = {n: c for n, c in watch.carried.items() if n in accumulating}
-        self._may_overflow, self._accumulating = is_scaled, accumulating
-        self._passes.has_followed = has_joined and not watch.used
-        if has_joined:
-            self._follow_active_ranks()
-        else:
+        # A repair would not reach the copies of a parameter in other groups.
+        if may_have_loaded and not lossy.has_copies and self._means.shared.repair(self._maximum):
+            self._means.warn(shared_state.REPAIRED)
+        may_have_joined = _compat.may_have_joined_ranks(lossy.model and lossy.model())
+        numbered, self._may_overflow = self._loop.begin_pass(
+            self._maximum,
+            lossy.scale.divisor,
+            holds_shards=lossy.holds_shards,
+            may_have_loaded=may_have_loaded,
+            may_have_joined=may_have_joined,
+            has_joined=may_have_joined and not watch.used,
+            rank=self._means.rank,
+        )
+        self._accumulating = {self._passes.names[t]: own for t, own in numbered.items()}
+        watch.carried = {n: c for n, c in watch.carried.items() if n in self._accumulating}
+        if not may_have_joined:
             carried = {} if self._means.may_drift else watch.carried
             seen = sorted((name, gradient.extremes) for name, gradient in carried.items())
-            self._agreement = repr((is_scaled, sorted(accumulating), seen))
-        numbered = {self._passes.numbers[name]: own for name, own in accumulating.items()}
-        self._loop.begin_pass(numbered, self._may_overflow, lossy.scale.divisor or 0, self._maximum)
+            self._agreement = repr((self._may_overflow, sorted(self._accumulating), seen))
         self._means.begin_step()
-
-    def _align_loaded_states(self) -> None:
-        self._loop.align(self._maximum)
-        # A repair would not reach the copies of a parameter in other groups.
-        if not self._lossy.has_copies and self._means.shared.repair(self._maximum):
-            self._means.warn(shared_state.REPAIRED)
-
-    def _follow_active_ranks(self) -> None:
-        """A rank that has run out of data sees no loop, but its replicated state must keep up."""
-        names = self._passes.names
-        own = JoinVote(self._may_overflow, self._accumulating, self._loop.overrides)
-        cast = own if self._lossy.watch.used else ABSTENTION
-        joined = JoinVote.of(self._maximum(cast.numbers(names)), names)
-        self._may_overflow = joined.may_overflow
-        self._accumulating.update(joined.accumulating)
-        self._loop.overrides = joined.momentum
 
     # --- its buckets ------------------------------------------------------------------------------
 
@@ -202,7 +189,7 @@ class BackwardPass:
     def take_votes(self, numbers: list[int]) -> ArgumentError | None:
         """Returns an error, on all ranks, if they did not run the same loop."""
         joined = EndVote.of(numbers)
-        refusal = self._loop.take_vote(joined.core)
+        self._vote, refusal = joined.core, _core.refusal_of(joined.core)
         self.overflows = joined.overflows
         if joined.has_used_all:
             self._idle.clear()
@@ -232,9 +219,10 @@ class BackwardPass:
         held, self._held = self._held, []  # Their callbacks refer to this object.
         lossy.has_overflowed = self.overflows
         unused = set() if has_failed else self._unused_everywhere()
-        has_shards = lossy.holds_shards or not self._loop.is_watched
+        has_shards = lossy.holds_shards or not self._passes.is_watched
         sliced = self._names if has_shards else self._means.tensors.sliced_rows()
-        self._passes.inexact = self._loop.end_pass(
+        self._loop.end_pass(
+            self._vote,
             has_failed,
             self.overflows,
             self._passes.numbers_of(unused),

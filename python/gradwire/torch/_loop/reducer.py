@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 
+from gradwire._core import Fact
 from gradwire.torch import _compat
 from gradwire.torch._comm import finalizers
 from gradwire.torch._config.ddp import skips_buckets
@@ -55,7 +57,7 @@ class LossyReducer:
     def follow_ddp(self, model: Any) -> None:
         """model: the DDP or replicate model, if known."""
         self.is_ddp = True
-        self.passes.loop.watch()
+        self.passes.watch()
         self.model = None if model is None else weakref.ref(model)
         reducer = weakref.ref(self)  # The parameters' hooks must not keep it alive.
 
@@ -73,14 +75,13 @@ class LossyReducer:
 
     def start_anew(self, options: Options) -> None:
         self.means.start_anew(options)
-        earlier, self.passes = self.passes, Passes(self.means, self.passes.names)
-        self.passes.loop.inherit(earlier.loop)
+        self.passes = Passes(self.means, self.passes.names, earlier=self.passes)
         self.watch.end_pass(())
 
     def set_replicated(self, names: Iterable[str]) -> None:
         """These parameters' state must not follow this rank's norms, as other ranks have copies."""
         numbers = self.passes.numbers_of(self.passes.numbers.keys() & set(names))
-        self.passes.loop.set_replicated(numbers)
+        self.passes.loop.describe(Fact.replicated, numbers)
         self.has_copies = self.has_copies or bool(numbers)
 
     def follow_parameters(self, parameters: Mapping[str, torch.Tensor]) -> None:
@@ -90,26 +91,27 @@ class LossyReducer:
 
     def look_before_pass(self) -> dict[str, Extremes]:
         """Call it on the loop's thread before a pass changes ``.grad``; see ``Passes``."""
-        self.passes.loop.watch()
-        carried = self.passes.look_before_pass(parameters := self.names.parameters())
+        parameters = self.names.parameters()
+        carried, has_unseen_optimizer = self.passes.before_pass(parameters)
         if not self.is_ddp:  # Optimizers may step inside FSDP2's pass.
             self.passes.look_at_weights(parameters)
-        if self.passes.loop.has_unseen_optimizer:
+        if has_unseen_optimizer:
             discovery.subscribe(self)
         return carried
 
     def look_after_pass(self) -> None:
         """Call it on the loop's thread once the means are in ``.grad``."""
         parameters = self.names.parameters()
-        self.passes.look_after_pass(parameters, self.scale.divisor)
+        self.passes.after_pass(parameters, self.scale.divisor)
         if self.is_ddp:
             self.passes.look_at_weights(parameters)
 
-    def leaves_uncompressed(self, name: str) -> bool:
-        """Tell whether the next pass needs nothing of the method for this tensor."""
-        return self.means.tensors.is_lossless(name) and not self.passes.loop.needs_method(
-            self.passes.numbers[name], self.has_saved_momentum
-        )
+    def needing_method(self, names: list[str]) -> list[str]:
+        """Return those of these tensors that the next pass cannot leave uncompressed."""
+        lossless = self.passes.numbers_of(filter(self.means.tensors.is_lossless, names))
+        status = self.passes.loop.status(lossless, self.has_saved_momentum)
+        spared = set(lossless).difference(status.need_method)
+        return [name for name in names if self.passes.numbers.get(name) not in spared]
 
     @property
     def needs_whole_buckets(self) -> bool:
@@ -118,14 +120,14 @@ class LossyReducer:
 
     @property
     def outcome(self) -> LossyOutcome | None:
-        own = self.passes.loop.outcome
+        own = self.passes.loop.status().outcome
         if own is None:
             return None
         return LossyOutcome(own.skipped, own.removed, own.residual, tuple(own.warnings))
 
     def turn_momentum_off(self) -> None:
         names = filter(self.means.state.has_momentum, self.passes.names)
-        self.passes.loop.overrides = dict.fromkeys(self.passes.numbers_of(names), (0.0, False))
+        self.passes.loop.describe(Fact.no_momentum, self.passes.numbers_of(names))
 
     def _groups(self, optimizer: Any) -> list[Group]:
         return groups_of(optimizer, self.names, self.passes.numbers)
@@ -137,7 +139,7 @@ class LossyReducer:
             for optimizer in optimizers:
                 events.bind(self, optimizer)
             for group in groups:
-                self.passes.loop.bind(list(group.parameters), group.described)
+                self.passes.loop.describe(Fact.bound, list(group.parameters), group.described)
             self.passes.log_warnings()
         elif optimizers:
             self.means.warn(
@@ -176,7 +178,7 @@ class LossyReducer:
                 "lossy methods cost more accuracy under Muon than under AdamW, and powersgd the "
                 "least; compare with a lossless run"
             )
-        hand_over = self.passes.loop.hand_over
+        hand_over = partial(self.passes.loop.describe, Fact.stepped_by)
         taken = {t for group in groups for t in hand_over(list(group.parameters), group.described)}
         self._steps[id(optimizer)] = groups, taken
 
@@ -186,24 +188,25 @@ class LossyReducer:
             return {}, {}
         (groups, taken), loop = self._steps.pop(id(optimizer)), self.passes.loop
         held = {t: parameter for group in groups for t, parameter in group.parameters.items()}
-        self.passes.look_before_step(held, getattr(optimizer, "grad_scale", None))
-        if not self.has_history and self.means.has_state and loop.is_stepping:
+        self.passes.before_step(held, getattr(optimizer, "grad_scale", None))
+        if not self.has_history and self.means.has_state and loop.status().is_stepping:
             self._warn_if_resumed(optimizer, groups)
         delays: dict[Any, float] = {}
         gains: dict[Any, float] = {}
-        taken = taken.intersection(loop.pending()) if taken else taken
+        taken = taken.intersection(loop.status().pending) if taken else taken
         for options, described, parameters in groups:
-            if own := [t for t, p in parameters.items() if t in taken and p.grad is not None]:
-                factors, is_new = (
-                    dict(loop.mean_factors(own)),
-                    not self._taken_before.issuperset(own),
-                )
+            own = [t for t, p in parameters.items() if t in taken and p.grad is not None]
+            # ZeroRedundancyOptimizer leaves the step to its ``optim``.
+            others = (
+                [] if hasattr(optimizer, "optim") else [t for t in parameters if t not in taken]
+            )
+            factors, steps = map(dict, loop.adapt(own, others, described))
+            delays |= {parameters[t]: delay for t, delay in steps.items()}
+            if own:
                 given = {parameters[t]: factors.get(t, 1.0) for t in own}
+                is_new = not self._taken_before.issuperset(own)
                 gains |= take_over(optimizer, options, given, is_new)
                 self._taken_before.update(own)
-            if not hasattr(optimizer, "optim"):  # ZeroRedundancyOptimizer leaves the step to that.
-                others = [t for t in parameters if t not in taken]
-                delays |= {parameters[t]: steps for t, steps in loop.delays(others, described)}
         return delays, gains
 
     def _warn_if_resumed(self, optimizer: Any, groups: list[Group]) -> None:
@@ -214,8 +217,7 @@ class LossyReducer:
             self.means.warn(resuming.WARNING)
 
     def after_optimizer_step(self, optimizer: Any) -> None:
-        self.has_history = self.has_history or self.passes.loop.is_stepping
-        self.passes.loop.end_step()
+        self.has_history = self.passes.loop.after_step() or self.has_history
         self.passes.log_warnings()
 
     def discard(self, names: Iterable[str]) -> None:

@@ -5,7 +5,8 @@ They travel to the host in the background, and are read only after a cleared gra
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -40,52 +41,25 @@ class WeightSamples:
         return Readback(samples)
 
 
-class GradientSamples:
-    """With these, the core tells whether a step includes means that the loop has cleared."""
+@_compat.no_grad
+def sample_gradients(
+    parameters: Mapping[int, Any], count: int
+) -> Callable[[], dict[int, np.ndarray]]:
+    """With these, the core tells whether a step includes means that the loop has cleared.
 
-    def __init__(self, loop: _core.Loop, parameter_count: int) -> None:
-        self._loop, self._count = loop, parameter_count
-        self._last: Readback[int] = Readback({})
-        self._gone: set[int] = set()  # The loop has cleared what ``_last`` has of these.
-        self._steps: list[Readback[int]] = []
-
-    def note_pass(self, parameters: Mapping[int, Any]) -> None:
-        """Call it once the means are in ``.grad``."""
-        self._last, self._gone = self._sample(parameters), set()
-
-    def note_cleared(self, numbers: list[int]) -> None:
-        last = _arrays(self._last) if numbers else {}
-        for t in (last.keys() & numbers) - self._gone:
-            self._loop.note_cleared(t, last[t])
-        self._gone.update(numbers)
-
-    def note_step(self, parameters: Mapping[int, Any]) -> None:
-        """Take those of an optimizer's parameters whose gradients have been cleared."""
-        if parameters:
-            self._steps.append(self._sample(parameters))
-
-    def read_steps(self) -> None:
-        """Call it before the next ``note_pass``."""
-        steps, self._steps = self._steps, []
-        last = (
-            {t: a for t, a in _arrays(self._last).items() if t not in self._gone} if steps else {}
-        )
-        for step in steps:
-            self._loop.note_sums([(t, a, last.get(t, a[:0])) for t, a in _arrays(step).items()])
-
-    @_compat.no_grad
-    def _sample(self, parameters: Mapping[int, Any]) -> Readback[int]:
-        gradients = {t: grad for t, p in parameters.items() if (grad := p.grad) is not None}
-        samples = dict(zip(gradients, _compat.all_values(gradients.values()), strict=True))
-        for t, values in samples.items():
-            if (stride := _core.sample_stride(count := values.numel(), self._count)) == 1:
-                continue
-            parameter = parameters[t]
-            if not parameter.is_contiguous():  # The parameter's own order of elements saves a copy.
-                axes = sorted(range(values.dim()), key=parameter.stride, reverse=True)
-                values = values.permute(axes)
-            samples[t] = values.contiguous().as_strided([(count - 1) // stride + 1], [stride])
-        return Readback(samples)
+    count: of the parameters that have a state.
+    """
+    gradients = {t: grad for t, p in parameters.items() if (grad := p.grad) is not None}
+    samples = dict(zip(gradients, _compat.all_values(gradients.values()), strict=True))
+    for t, values in samples.items():
+        if (stride := _core.sample_stride(size := values.numel(), count)) == 1:
+            continue
+        parameter = parameters[t]
+        if not parameter.is_contiguous():  # The parameter's own order of elements saves a copy.
+            axes = sorted(range(values.dim()), key=parameter.stride, reverse=True)
+            values = values.permute(axes)
+        samples[t] = values.contiguous().as_strided([(size - 1) // stride + 1], [stride])
+    return partial(_arrays, Readback(samples))
 
 
 def _arrays(samples: Readback[int]) -> dict[int, np.ndarray]:

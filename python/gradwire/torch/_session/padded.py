@@ -20,7 +20,8 @@ _MAGIC = b"GWPADDED"
 
 
 def size_of(lossy: LossyReducer) -> int:
-    without_momentum = {lossy.passes.names[t] for t in lossy.passes.loop.under_adam()}
+    names = lossy.passes.names
+    without_momentum = {names[t] for t in lossy.passes.loop.status(range(len(names))).under_adam}
     bound = saving.saved_bound(lossy.means, lossy.names.parameters(), without_momentum)
     return max(lossy.means.state.saved_size, bound) + _FOOTER.size
 

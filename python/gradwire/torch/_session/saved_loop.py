@@ -22,7 +22,7 @@ _OF_CLIPPING = ("is_spike", "norms", "ratios", "cuts")
 @contextlib.contextmanager
 def settled(lossy: LossyReducer) -> Iterator[str]:
     """Yield the entry, while the method's state is as it should be saved."""
-    settlement = lossy.passes.settle_for_now(lossy.names.parameters(), lossy.holds_shards)
+    settlement = lossy.passes.save(lossy.names.parameters(), lossy.holds_shards)
     try:
         yield save(lossy, settlement.history)
     finally:
@@ -31,8 +31,7 @@ def settled(lossy: LossyReducer) -> Iterator[str]:
 
 def save(lossy: LossyReducer, history: History | None = None) -> str:
     """Return the entry, in which only the records of norms differ by rank."""
-    lossy.passes.read_steps()
-    history = history or lossy.passes.loop.history()
+    history = history or lossy.passes.loop.save().history
     loop = {
         "unit": lossy.scale.unit,
         "saved_momentum": lossy.has_saved_momentum,

@@ -71,7 +71,7 @@ class LossyHop:
         if not self.is_unsharded or self.lossy is None:
             return names
         sizes = {name: math.prod(self.shapes[name]) for name in names}
-        coded = [name for name in names if not self.lossy.leaves_uncompressed(name)]
+        coded = self.lossy.needing_method(names)
         rest = sum(sizes.values()) - sum(sizes[name] for name in coded)
         return coded if rest >= _LEAST_APART and 64 * rest > sum(sizes.values()) else names
 
