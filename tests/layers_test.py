@@ -40,7 +40,8 @@ ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
 ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
 ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements transport/tcp.h.
 ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
-ALLOWED["mpi"] = {*ORDER, "store"}  # a library of its own: implements gradwire/mpi.h
+ALLOWED["training/host"] = set(ORDER)  # It is the part of the averager that needs no MPI.
+ALLOWED["mpi"] = {*ORDER, "training/host", "store"}  # It implements gradwire/mpi.h.
 MPI_PARTS = ["mpi/transport", "mpi/collectives", "mpi/control", "mpi/averager"]
 ALLOWED |= {part: ALLOWED["mpi"] | set(MPI_PARTS[:i]) for i, part in enumerate(MPI_PARTS)}
 
@@ -71,7 +72,7 @@ LIBRARIES = {
     "nlohmann/": {"cli", "store", "nccl"},
     "CLI/": {"cli"},
     "nanobind/": {"python/bindings"},
-    "fmt/": {*ORDER, "api", "mpi", "files", "cli", "python/bindings"},
+    "fmt/": {*ORDER, "training/host", "api", "mpi", "files", "cli", "python/bindings"},
     "zstd.h": {"lossless", "files"},
     "zlib.h": {"files", "cli", "examples"},
     "zip.h": {"cli"},

@@ -13,79 +13,12 @@
 #include <string>
 #include <string_view>
 #include <type_traits>
-#include <variant>
 #include <vector>
 
+#include "gradwire/averager_types.h"
 #include "gradwire/mpi.h"
 
 namespace gradwire::mpi {
-
-// NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
-
-/// A tensor of the model.
-struct ParameterInfo {
-  std::string name;                  ///< It is unique in the model, and lasts over restarts.
-  std::vector<std::uint64_t> shape;  ///< The axes are in memory order.
-  DType dtype = DType::f32;          ///< A trained parameter has f32, bf16, f16 or f64.
-  /// Otherwise it has no gradient and no place in the buffer, but the ranks still compare it.
-  bool is_trained = true;
-};
-
-/// SGD in PyTorch's form. For a mean gradient g that includes any weight decay, a step computes
-/// `velocity = momentum * velocity + (1 - dampening) * g`.
-struct SgdSettings {
-  double momentum = 0;
-  double dampening = 0;
-  bool nesterov = false;
-  /// The averager sets this if the method has already applied the momentum. The mean is then added
-  /// to the step directly, times 1 - dampening, and only the weight decay enters the velocity. The
-  /// mean has the size of a gradient, so that dampening is negative.
-  bool mean_is_velocity = false;
-  /// The optimizer has a velocity from earlier steps. This serves only to warn of a resumed job
-  /// that has not loaded its averager.
-  bool has_stepped = false;
-};
-
-/// Adam and AdamW.
-struct AdamSettings {
-  double beta1 = 0.9;
-  double beta2 = 0.999;
-  /// The parameter's optimizer steps so far. By default they are the averager's successful steps.
-  std::optional<std::uint64_t> steps = {};
-};
-
-/// An optimizer whose settings the averager cannot adapt.
-struct OtherOptimizer {
-  std::string name;                     ///< Warnings use it.
-  std::optional<double> momentum = {};  ///< It is empty if it is unknown.
-};
-
-/// A parameter's gradient, as a framework holds it between two steps.
-struct SeenGradient {
-  std::size_t parameter = 0;
-  bool exists = true;
-  /// They are in host memory, and laid out like the parameter's part of the buffer.
-  std::span<const std::uint8_t> values = {};
-  /// For `note_seen_applied` after a single pass, it can take the place of the values.
-  std::optional<double> norm = {};
-  bool has_moved = false;  ///< Something that is not reported has applied the last mean.
-  bool is_probe = false;   ///< The loop has changed the weights since, but has taken no step.
-};
-
-/// A number that all ranks must share, such as a learning rate.
-struct SharedOption {
-  std::string name;  ///< Errors use it.
-  double value = 0;  ///< Whole numbers must be equal, and others equal within rounding.
-};
-
-// NOLINTEND(readability-redundant-member-init)
-
-/// Fills `values` with a trained parameter's weights number `first`, `first + stride` and so on, in
-/// memory order. It returns the dtype in which they are stored, which tells how they are rounded.
-using WeightReader = std::function<DType(std::size_t parameter, std::size_t first,
-                                         std::size_t stride, std::span<double> values)>;
-
-using OptimizerSettings = std::variant<SgdSettings, AdamSettings, OtherOptimizer>;
 
 /// This rank's totals since the averager was made. On several nodes, bytes count only if they leave
 /// a node. Ranks of a node may send unequal shares, so add them up before you divide.
@@ -129,6 +62,20 @@ class FlatBuffer {
   std::span<std::uint8_t> bytes_;
 };
 
+class GradientAverager;
+namespace detail {
+class Averager;
+}
+
+struct Joiner {
+  GradientAverager* averager;
+  FlatBuffer gradients;
+};
+
+/// Collective. It is `join` for all averagers that the loop uses in turn, such as the two of a GAN.
+/// All ranks list them in one order. Their steps must not overlap while a rank has joined.
+[[nodiscard]] std::vector<std::optional<int>> join_all(const std::vector<Joiner>& joiners);
+
 /// Averages a model's gradients over the ranks of a communicator, losslessly or by a lossy method.
 ///
 /// Parameters are numbered as they were given. Their gradients lie in one buffer of the caller. If
@@ -155,8 +102,6 @@ class GradientAverager {
   GradientAverager(const GradientAverager&) = delete;
   GradientAverager& operator=(const GradientAverager&) = delete;
 
-  /// Tells whether a lossy method takes any gradient. A cast alone is none.
-  bool is_lossy() const noexcept;
   /// Returns the size of the buffer.
   std::size_t bytes() const noexcept;
   /// Returns the byte of the buffer at which a trained parameter starts.
@@ -206,21 +151,13 @@ class GradientAverager {
   /// The same for several values, in place.
   void mean(std::span<double> values, std::uint64_t samples = 1);
   /// Collective, for a rank whose data has ended. Until all ranks have called it, this rank takes
-  /// part in their steps, `mean`, `resync` and `agree` without samples. It uses `gradients` as its
+  /// part in their steps, `mean` and `resync` without samples. It uses `gradients` as its
   /// buffer, and outlasts failed steps. If any rank has only followed a call, it returns a rank
   /// that has not, from which the caller must then broadcast the weights, buffers and optimizer.
   ///
   /// Under error feedback, a step without `samples` learns of a new such rank only after it has
   /// coded its first bucket. That bucket counts the rank as a gradient of zeros, once.
   [[nodiscard]] std::optional<int> join(FlatBuffer gradients);
-
-  struct Joiner {
-    GradientAverager* averager;
-    FlatBuffer gradients;
-  };
-  /// Collective. The same for all averagers that the loop uses in turn, such as the two of a GAN.
-  /// All ranks list them in one order. Their steps must not overlap while a rank has joined.
-  [[nodiscard]] static std::vector<std::optional<int>> join_all(const std::vector<Joiner>& joiners);
 
   // These keep the replicas equal. "Rank 0" is the first rank that has not joined.
 
@@ -230,12 +167,6 @@ class GradientAverager {
   void broadcast(std::string_view name, FlatBuffer data, int root = 0) {
     broadcast(name, std::span(&data, 1), root);
   }
-  /// Collective. Returns the root's `bytes`, whose size the other ranks need not know.
-  std::vector<std::uint8_t> broadcast_bytes(std::string_view name, std::vector<std::uint8_t> bytes,
-                                            int root = 0);
-  /// Collective. Runs `work`, which must not communicate. All ranks throw if it throws on any, or
-  /// if the texts that it returns differ. The error then quotes the first line that does.
-  void agree(std::string_view name, const std::function<std::string()>& work);
 
   /// Every later step compares these, and throws Error(transport) with the name of one that
   /// differs. Call it between steps.
@@ -268,10 +199,6 @@ class GradientAverager {
   /// Collective. Under "sgc" the ranks' weights drift apart. Call this after every optimizer step,
   /// with the weights laid out like the gradients, and it averages them when that is due.
   void resync(FlatBuffer weights);
-  /// Tells whether `resync` would do anything, for a caller that must first gather its weights.
-  bool needs_resync() const noexcept;
-  /// Tells whether the steps so far may have given the ranks different means, as "sgc" does.
-  bool may_have_drifted() const;
 
   AveragerStats stats() const noexcept;
   /// Returns the warnings that have arisen since the last call. Each comes once, and on rank 0.
@@ -291,34 +218,16 @@ class GradientAverager {
 
   /// Collective. Saves every rank's state and rank 0's `model`, such as its weights and optimizer,
   /// in a folder that all ranks share. The folder's previous checkpoint stays valid until the new
-  /// one is complete. `left` is that of `save_seen`.
-  void save_checkpoint(const std::filesystem::path& folder, std::span<const std::uint8_t> model,
-                       std::span<const SeenGradient> left = {});
+  /// one is complete.
+  void save_checkpoint(const std::filesystem::path& folder, std::span<const std::uint8_t> model);
   /// Collective. Resumes from that folder on any number of ranks, and returns `model` on all of
   /// them. It returns nothing if the folder is missing or has no checkpoint.
   std::optional<std::vector<std::uint8_t>> load_checkpoint(const std::filesystem::path& folder);
 
-  // A class such as DataParallel uses these to find out by itself what the loop does.
-
-  /// Promises the next two reports, and to apply each mean with the settings that it needs. `held`
-  /// lists the parameters of the optimizer.
-  void watch(std::span<const std::size_t> held);
-  /// Reports the awaited gradients before each backward pass. The next step accumulates onto those
-  /// that are still there, which its buffer must then include.
-  void note_seen_left(std::span<const SeenGradient> gradients);
-  /// Reports the gradients of all held parameters before the optimizer's step.
-  void note_seen_applied(std::span<const SeenGradient> gradients);
-  bool is_awaited(std::size_t parameter) const;
-  /// Saves the state as it would be after that report of the awaited gradients.
-  std::vector<std::uint8_t> save_seen(std::span<const SeenGradient> left) const;
-  /// Collective, after each optimizer step and in place of `note_weights`. Now and then it takes a
-  /// sample, which the next step compares without failing. It returns those of the parameters
-  /// `among` that have differed on some rank, and the caller must broadcast them from rank 0. While
-  /// a rank has joined it returns none, because all weights are broadcast after that.
-  std::vector<std::size_t> compare_weights(const WeightReader& read,
-                                           std::span<const std::size_t> among);
-
  private:
+  friend class detail::Averager;
+  friend std::vector<std::optional<int>> join_all(const std::vector<Joiner>& joiners);
+
   std::shared_ptr<void> own_buffer();
 
   class State;

@@ -38,7 +38,7 @@ class DataParallel {
   DataParallel(const std::vector<Part>& parts, MPI_Comm comm, std::string_view spec = "auto")
       : model_(parts),
         averager_(comm, spec, model_.describe()),
-        replica_(model_, averager_, rank_in(comm)),
+        replica_(model_, averager_),
         buffers_(model_, averager_),
         optimizers_(model_, averager_),
         means_(model_, averager_),
@@ -113,7 +113,7 @@ class DataParallel {
 
   /// The same for all objects that the loop uses in turn, as in `join_all({&critic, &generator})`.
   static void join_all(const std::vector<DataParallel*>& objects) {
-    std::vector<GradientAverager::Joiner> joiners;
+    std::vector<Joiner> joiners;
     for (DataParallel* object : objects) {
       if (object == nullptr) throw Error(ErrorKind::invalid_argument, "join_all: a null pointer");
       object->optimizers_.describe();
@@ -121,7 +121,7 @@ class DataParallel {
       joiners.push_back(
           {.averager = &object->averager_, .gradients = object->passes_.vacant_buffer()});
     }
-    const std::vector<std::optional<int>> roots = GradientAverager::join_all(joiners);
+    const std::vector<std::optional<int>> roots = mpi::join_all(joiners);
     for (std::size_t k = 0; k < objects.size(); ++k) objects[k]->end_join(roots[k]);
   }
 
@@ -163,12 +163,6 @@ class DataParallel {
 
  private:
   using Chosen = std::span<torch::optim::Optimizer* const>;
-
-  static int rank_in(MPI_Comm comm) {
-    int rank = 0;
-    MPI_Comm_rank(comm, &rank);
-    return rank;
-  }
 
   void end_join(std::optional<int> root) {
     if (root) {
@@ -307,7 +301,7 @@ class DataParallel {
   }
 
   detail::Model model_;
-  GradientAverager averager_;
+  detail::Averager averager_;
   detail::Replica replica_;
   detail::Buffers buffers_;
   detail::Optimizers optimizers_;

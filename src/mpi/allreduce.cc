@@ -3,11 +3,11 @@
 #include "base/never_destroyed.h"
 #include "exchange/exact/settings.h"
 #include "gradwire/mpi_allreduce.h"
-#include "mpi/collectives/local_group.h"
 #include "mpi/control/allreduce_call.h"
 #include "mpi/control/channel.h"
 #include "mpi/control/comparison.h"
 #include "mpi/control/lossy_call.h"
+#include "training/host/local_group.h"
 
 namespace gradwire::mpi {
 

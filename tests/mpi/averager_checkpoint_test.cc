@@ -131,7 +131,7 @@ TEST_F(AveragerCheckpoint, MethodsWithSharedStateResumeOnOtherRanks) {
     unsigned step = 0;
     for (const unsigned ranks : {world_size(), std::max(world_size(), 2U) - 1, world_size()}) {
       on_ranks(ranks, world_rank() / 2, [&](MPI_Comm comm) {
-        GradientAverager averager(comm, spec, small_model());
+        mpi::detail::Averager averager(comm, spec, small_model());
         averager.set_optimizer(mpi::SgdSettings{.momentum = 0.9});
         EXPECT_EQ(averager.load_checkpoint(folder() / spec).has_value(), step > 0);
         const Values means = flat_step(averager, step);
@@ -144,7 +144,7 @@ TEST_F(AveragerCheckpoint, MethodsWithSharedStateResumeOnOtherRanks) {
 }
 
 TEST_F(AveragerCheckpoint, LoadAllTakesTheStatesOfOneStepInOrder) {
-  GradientAverager first(MPI_COMM_WORLD, "topk", small_model());
+  mpi::detail::Averager first(MPI_COMM_WORLD, "topk", small_model());
   flat_step(first, 0);
   std::vector<Bytes> states(world_size());
   for (unsigned rank = 0; rank < world_size(); ++rank)
@@ -161,7 +161,7 @@ TEST_F(AveragerCheckpoint, LoadAllTakesTheStatesOfOneStepInOrder) {
 }
 
 TEST_F(AveragerCheckpoint, AnUnfinishedSaveLeavesThePreviousCheckpoint) {
-  GradientAverager first(MPI_COMM_WORLD, "topk", small_model());
+  mpi::detail::Averager first(MPI_COMM_WORLD, "topk", small_model());
   EXPECT_EQ(first.load_checkpoint(folder()), std::nullopt);
   flat_step(first, 0);
   first.save_checkpoint(folder(), Bytes{1});

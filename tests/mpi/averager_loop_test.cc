@@ -230,7 +230,7 @@ TEST(AveragerLoop, OneJoinServesAveragersThatTakeTurns) {
     return Values(averager.bytes() / sizeof(float), value);
   };
   std::array buffers{filled(critic, 0), filled(generator, 0), filled(idle, 0)};
-  const std::vector<GradientAverager::Joiner> all{
+  const std::vector<mpi::Joiner> all{
       {.averager = &critic, .gradients = buffers[0]},
       {.averager = &idle, .gradients = buffers[2]},
       {.averager = &generator, .gradients = buffers[1]},
@@ -247,10 +247,10 @@ TEST(AveragerLoop, OneJoinServesAveragersThatTakeTurns) {
       EXPECT_EQ(generator.mean(3), 3);
     }
     const auto last = world_size() > 1 ? std::optional<int>(world_size() - 1) : std::nullopt;
-    EXPECT_THAT(GradientAverager::join_all(all), ::testing::ElementsAre(last, std::nullopt, last));
+    EXPECT_THAT(mpi::join_all(all), ::testing::ElementsAre(last, std::nullopt, last));
   }
   EXPECT_EQ(idle.mean(5), 5);
-  EXPECT_THROW((void)GradientAverager::join_all({all[0], all[0]}), Error);
+  EXPECT_THROW((void)mpi::join_all({all[0], all[0]}), Error);
 }
 
 TEST(AveragerLoop, SaysThatDoublesAreNotCompressed) {

@@ -265,7 +265,8 @@ TEST(LossyAverager, GivesTheSameMeansForAPatternAndForASpecFromAWindowsFile) {
 }
 
 TEST(LossyAverager, AveragesTheWeightsWhenSgcNeedsIt) {
-  GradientAverager averager = under_sgd(MPI_COMM_WORLD, "sgc(resync=3)", small_model());
+  mpi::detail::Averager averager(MPI_COMM_WORLD, "sgc(resync=3)", small_model());
+  averager.set_optimizer(SgdSettings{.momentum = 0.9});
   const Values own = draw_gradient(averager, 9);
   const Values mean = mean_of_ranks(own);
   for (unsigned step = 1; step <= 4; ++step) {

@@ -1,6 +1,6 @@
 // What an averager's thread does during the backward pass.
 #include "averager_testing.h"
-#include "mpi/averager/layout.h"
+#include "training/host/layout.h"
 
 namespace gradwire::testing {
 namespace {

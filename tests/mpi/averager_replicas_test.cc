@@ -17,7 +17,7 @@ Bytes bytes_from(unsigned seed, std::size_t size) {
 }
 
 TEST(AveragerReplicas, BroadcastsPartsAndBytesOfAnySizeFromAnyRank) {
-  GradientAverager averager(MPI_COMM_WORLD, "lossless", small_model());
+  mpi::detail::Averager averager(MPI_COMM_WORLD, "lossless", small_model());
   const unsigned last = world_size() - 1;
   const std::size_t large = (std::size_t{16} << 20U) + 5;  // It takes two calls.
   std::array own{bytes_from(world_rank(), 7), Bytes(), bytes_from(world_rank(), large)};
@@ -32,7 +32,7 @@ TEST(AveragerReplicas, BroadcastsPartsAndBytesOfAnySizeFromAnyRank) {
 
 TEST(AveragerReplicas, RefusesABroadcastOfOtherSizesOrOnOneRank) {
   if (world_size() == 1) GTEST_SKIP();
-  GradientAverager averager(MPI_COMM_WORLD, "lossless", small_model());
+  mpi::detail::Averager averager(MPI_COMM_WORLD, "lossless", small_model());
   Bytes table(world_rank() == 1 ? 9 : 8, static_cast<std::uint8_t>(world_rank()));
   EXPECT_THAT(common_error(ErrorKind::transport, [&] { averager.broadcast("table", table); }),
               HasSubstr("`table: part 0 has 9 bytes` on rank 1"));
@@ -82,7 +82,7 @@ TEST(AveragerReplicas, AllRanksSoonNameWhatOneRankHasDisturbed) {
 
 TEST(AveragerReplicas, AllRanksLearnWhichWeightsHaveDifferedAfterAStep) {
   if (world_size() == 1) GTEST_SKIP();
-  GradientAverager averager(MPI_COMM_WORLD, "lossless", small_model());
+  mpi::detail::Averager averager(MPI_COMM_WORLD, "lossless", small_model());
   bool differs = false;
   const mpi::WeightReader read = [&](std::size_t parameter, std::size_t /*first*/,
                                      std::size_t /*stride*/, std::span<double> values) {

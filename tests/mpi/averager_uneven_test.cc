@@ -74,7 +74,7 @@ TEST(AveragerUneven, ErrorFeedbackDeliversTheWeightedMeansInTheEnd) {
 
 TEST(AveragerUneven, MicroBatchesAddUpTheirWeightedMeans) {
   for (const char* spec : {"lossless", "topk(keep=1,values=f32)"}) {
-    GradientAverager averager(MPI_COMM_WORLD, spec, small_model());
+    mpi::detail::Averager averager(MPI_COMM_WORLD, spec, small_model());
     const std::array<std::size_t, 3> all{0, 1, 2};
     averager.watch(all);
     Values sums(averager.bytes() / sizeof(float));
@@ -112,7 +112,7 @@ TEST(AveragerUneven, AveragesAValueOverTheSamples) {
 TEST(AveragerUneven, RanksThatHaveJoinedDoNotCount) {
   for (const bool gives_samples : {false, true}) {
     const LabeledComm comm(std::to_string(world_rank() / 2));
-    GradientAverager averager(comm.get(), "lossless", two_bucket_model());
+    mpi::detail::Averager averager(comm.get(), "lossless", two_bucket_model());
     // Rank 0 has no batch at all, and each further rank has one more.
     for (unsigned step = 0; step < world_rank(); ++step) {
       const Bytes statistics{static_cast<std::uint8_t>(world_rank())};

@@ -13,7 +13,7 @@ namespace gradwire::mpi::detail {
 class Buffers {
  public:
   /// The arguments must outlive it.
-  Buffers(const Model& model, GradientAverager& averager) : model_(&model), averager_(&averager) {
+  Buffers(const Model& model, Averager& averager) : model_(&model), averager_(&averager) {
     find_saved(model.buffers());
   }
 
@@ -22,8 +22,11 @@ class Buffers {
     offered_.clear();
     const NamedTensors buffers = model_->buffers();
     is_saved_ = find_saved(buffers);
-    offered_ = on_host(buffers);
-    if (!offered_.empty()) averager_->note_buffers(pieces_of(offered_));
+    for (const auto& [name, buffer] : buffers) offered_.emplace_back(buffer);
+    std::vector<HostTensor::Bytes> pieces;
+    for (const HostTensor& buffer : offered_)
+      pieces.insert(pieces.end(), {buffer.form(), buffer.values()});
+    if (!pieces.empty()) averager_->note_buffers(std::move(pieces));
   }
 
   /// Call it when that step has succeeded.
@@ -77,7 +80,7 @@ class Buffers {
   }
 
   const Model* model_;
-  GradientAverager* averager_;
+  Averager* averager_;
   std::vector<std::size_t> fewest_references_;
   // These are of the running step.
   std::vector<HostTensor> offered_;

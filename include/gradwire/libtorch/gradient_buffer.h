@@ -15,7 +15,7 @@ namespace gradwire::mpi::detail {
 class GradientBuffer {
  public:
   /// `memory` has the averager's `bytes()`. The other arguments must outlive it.
-  GradientBuffer(const std::vector<Parameter>& parameters, const GradientAverager& averager,
+  GradientBuffer(const std::vector<Parameter>& parameters, const Averager& averager,
                  torch::Tensor memory)
       : parameters_(&parameters),
         averager_(&averager),
@@ -52,7 +52,7 @@ class GradientBuffer {
 
  private:
   const std::vector<Parameter>* parameters_;
-  const GradientAverager* averager_;
+  const Averager* averager_;
   torch::Tensor memory_;
   std::vector<torch::Tensor> parts_;  ///< These never leave the class.
 };

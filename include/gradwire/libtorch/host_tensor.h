@@ -139,18 +139,4 @@ class HostTensor {
   torch::Tensor values_;
 };
 
-inline std::vector<HostTensor> on_host(const NamedTensors& tensors) {
-  std::vector<HostTensor> found;
-  for (const auto& [name, tensor] : tensors) found.emplace_back(tensor);
-  return found;
-}
-
-/// Returns each tensor's form and values.
-inline std::vector<HostTensor::Bytes> pieces_of(const std::vector<HostTensor>& tensors) {
-  std::vector<HostTensor::Bytes> pieces;
-  for (const HostTensor& tensor : tensors)
-    pieces.insert(pieces.end(), {tensor.form(), tensor.values()});
-  return pieces;
-}
-
 }  // namespace gradwire::mpi::detail

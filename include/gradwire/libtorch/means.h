@@ -17,7 +17,7 @@ class Means {
   };
 
   /// The arguments must outlive it.
-  Means(const Model& model, GradientAverager& averager)
+  Means(const Model& model, Averager& averager)
       : parameters_(&model.parameters()),
         optimizers_(&model.optimizers()),
         averager_(&averager),
@@ -168,7 +168,7 @@ class Means {
 
   const std::vector<Parameter>* parameters_;
   const std::vector<torch::optim::Optimizer*>* optimizers_;
-  GradientAverager* averager_;
+  Averager* averager_;
   std::vector<Record> records_;
 };
 

@@ -100,14 +100,6 @@ class Model {
     return found;
   }
 
-  NamedTensors weights_and_buffers() const {
-    NamedTensors found;
-    for (const Parameter& parameter : parameters_)
-      found.emplace_back(parameter.name, parameter.weight);
-    std::ranges::move(buffers(), std::back_inserter(found));
-    return found;
-  }
-
   /// The parameters come first. The other entries only make the ranks compare what they name.
   std::vector<ParameterInfo> describe() const {
     std::vector<ParameterInfo> infos;
@@ -156,7 +148,7 @@ class Model {
 
   /// Returns memory for the gradients, in which the ranks of a node can add them in place. Copies
   /// from a GPU need pinned memory instead.
-  torch::Tensor allocate_gradients(GradientAverager& averager) const {
+  torch::Tensor allocate_gradients(Averager& averager) const {
     if (is_on_gpu()) return allocate(averager.bytes());
     const SharedBuffer<std::uint8_t> shared = averager.shared_buffer<std::uint8_t>();
     // The deleter owns the memory, because a `.grad()` may outlive the averager.

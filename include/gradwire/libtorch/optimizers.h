@@ -15,8 +15,7 @@ class Optimizers {
   using Optimizer = torch::optim::Optimizer;
 
   /// The arguments must outlive it.
-  Optimizers(const Model& model, GradientAverager& averager)
-      : model_(&model), averager_(&averager) {
+  Optimizers(const Model& model, Averager& averager) : model_(&model), averager_(&averager) {
     // This stays the description of any parameter that the given optimizers do not have.
     averager.set_optimizer(OtherOptimizer{.name = "another optimizer"});
   }
@@ -174,7 +173,7 @@ class Optimizers {
   }
 
   const Model* model_;
-  GradientAverager* averager_;
+  Averager* averager_;
   std::vector<const Optimizer*> owners_;  ///< A parameter has one if a single optimizer holds it.
   std::string own_step_;  ///< It says which optimizer the program has stepped itself, if any.
   std::set<std::type_index> without_rate_;

@@ -9,7 +9,7 @@
 
 #include <torch/types.h>
 
-#include "gradwire/averager.h"
+#include "gradwire/libtorch/averager.h"
 
 namespace gradwire::mpi::detail {
 

@@ -22,7 +22,7 @@ namespace gradwire::mpi::detail {
 class Passes {
  public:
   /// The arguments must outlive it.
-  Passes(const Model& model, GradientAverager& averager, Means& means)
+  Passes(const Model& model, Averager& averager, Means& means)
       : parameters_(&model.parameters()),
         averager_(&averager),
         means_(&means),
@@ -227,7 +227,7 @@ class Passes {
   }
 
   const std::vector<Parameter>* parameters_;
-  GradientAverager* averager_;
+  Averager* averager_;
   Means* means_;
   GradientBuffer buffer_;
   std::vector<Record> records_;

@@ -1,7 +1,8 @@
-// GradientAverager of gradwire/averager.h.
+// GradientAverager of gradwire/averager.h, and its part in gradwire/libtorch/averager.h.
 #include "gradwire/averager.h"
 
 #include "base/formatted.h"
+#include "gradwire/libtorch/averager.h"
 #include "mpi/averager/checkpoint_folder.h"
 #include "mpi/averager/other_calls.h"
 #include "mpi/averager/state.h"
@@ -15,7 +16,9 @@ GradientAverager::~GradientAverager() = default;
 GradientAverager::GradientAverager(GradientAverager&&) noexcept = default;
 GradientAverager& GradientAverager::operator=(GradientAverager&&) noexcept = default;
 
-bool GradientAverager::is_lossy() const noexcept { return state_->method().is_lossy(); }
+int detail::Averager::rank() const noexcept { return static_cast<int>(state_->rank()); }
+
+bool detail::Averager::is_lossy() const noexcept { return state_->method().is_lossy(); }
 
 std::size_t GradientAverager::bytes() const noexcept { return state_->layout().bytes(); }
 
@@ -57,7 +60,7 @@ void GradientAverager::note_applied(FlatBuffer gradients) {
         .values = layout.part_of(gradients.bytes(), p),
     });
   }
-  note_seen_applied(seen);
+  state_->method().note_applied(seen);
 }
 
 void GradientAverager::discard() {
@@ -65,22 +68,22 @@ void GradientAverager::discard() {
   state_->method().discard();
 }
 
-void GradientAverager::watch(std::span<const std::size_t> held) {
+void detail::Averager::watch(std::span<const std::size_t> held) {
   state_->check_between_steps("watch");
   state_->method().watch(held);
 }
 
-bool GradientAverager::is_awaited(std::size_t parameter) const {
+bool detail::Averager::is_awaited(std::size_t parameter) const {
   state_->layout().check_trained(parameter);
   return state_->method().is_awaited(parameter);
 }
 
-void GradientAverager::note_seen_left(std::span<const SeenGradient> gradients) {
+void detail::Averager::note_seen_left(std::span<const SeenGradient> gradients) {
   state_->check_between_steps("note_seen_left");
   state_->method().note_left(gradients);
 }
 
-void GradientAverager::note_seen_applied(std::span<const SeenGradient> gradients) {
+void detail::Averager::note_seen_applied(std::span<const SeenGradient> gradients) {
   state_->check_between_steps("note_seen_applied");
   state_->method().note_applied(gradients);
 }
@@ -117,8 +120,8 @@ std::optional<int> GradientAverager::join(FlatBuffer gradients) {
   return join_all({{.averager = this, .gradients = gradients}}).front();
 }
 
-std::vector<std::optional<int>> GradientAverager::join_all(const std::vector<Joiner>& joiners) {
-  return State::join_all(joiners);
+std::vector<std::optional<int>> join_all(const std::vector<Joiner>& joiners) {
+  return GradientAverager::State::join_all(joiners);
 }
 
 void GradientAverager::broadcast(std::string_view name, std::span<const FlatBuffer> parts,
@@ -126,13 +129,13 @@ void GradientAverager::broadcast(std::string_view name, std::span<const FlatBuff
   broadcast_parts(state_->ranks("broadcast"), name, parts, root);
 }
 
-std::vector<std::uint8_t> GradientAverager::broadcast_bytes(std::string_view name,
+std::vector<std::uint8_t> detail::Averager::broadcast_bytes(std::string_view name,
                                                             std::vector<std::uint8_t> bytes,
                                                             int root) {
   return broadcast_any_bytes(state_->ranks("broadcast"), name, std::move(bytes), root);
 }
 
-void GradientAverager::agree(std::string_view name, const std::function<std::string()>& work) {
+void detail::Averager::agree(std::string_view name, const std::function<std::string()>& work) {
   state_->ranks("agree").agree(name, work);
 }
 
@@ -152,7 +155,7 @@ void GradientAverager::note_weights(const WeightReader& read) {
   if (!method.may_have_drifted()) state_->replicas().weights().take(read, method.steps());
 }
 
-std::vector<std::size_t> GradientAverager::compare_weights(const WeightReader& read,
+std::vector<std::size_t> detail::Averager::compare_weights(const WeightReader& read,
                                                            std::span<const std::size_t> among) {
   const Membership& ranks = state_->ranks("compare_weights");
   for (const std::size_t parameter : among) state_->layout().check_trained(parameter);
@@ -187,19 +190,22 @@ std::span<const std::uint8_t> GradientAverager::buffer(std::size_t index) const 
 }
 
 void GradientAverager::resync(FlatBuffer weights) { state_->resync(weights.bytes()); }
-bool GradientAverager::needs_resync() const noexcept { return state_->needs_resync(); }
-bool GradientAverager::may_have_drifted() const { return state_->method().may_have_drifted(); }
+bool detail::Averager::needs_resync() const noexcept { return state_->needs_resync(); }
+bool detail::Averager::may_have_drifted() const { return state_->method().may_have_drifted(); }
 AveragerStats GradientAverager::stats() const noexcept { return state_->stats(); }
 
 std::vector<std::string> GradientAverager::take_warnings() {
-  std::vector<std::string> warnings = state_->method().take_warnings();
-  if (!state_->is_first_rank()) warnings.clear();
+  std::vector<std::string> warnings = state_->method().advice().take();
+  if (state_->rank() != 0) warnings.clear();
   return warnings;
 }
 
-std::vector<std::uint8_t> GradientAverager::save() const { return save_seen({}); }
+std::vector<std::uint8_t> GradientAverager::save() const {
+  state_->check_between_steps("save");
+  return state_->method().save({});
+}
 
-std::vector<std::uint8_t> GradientAverager::save_seen(std::span<const SeenGradient> left) const {
+std::vector<std::uint8_t> detail::Averager::save_seen(std::span<const SeenGradient> left) const {
   state_->check_between_steps("save");
   return state_->method().save(left);
 }
@@ -218,6 +224,11 @@ void GradientAverager::load_all(std::span<const std::vector<std::uint8_t>> saved
 }
 
 void GradientAverager::save_checkpoint(const std::filesystem::path& folder,
+                                       std::span<const std::uint8_t> model) {
+  write_checkpoint(state_->ranks("save_checkpoint"), folder, model, [&] { return save(); });
+}
+
+void detail::Averager::save_checkpoint(const std::filesystem::path& folder,
                                        std::span<const std::uint8_t> model,
                                        std::span<const SeenGradient> left) {
   write_checkpoint(state_->ranks("save_checkpoint"), folder, model,

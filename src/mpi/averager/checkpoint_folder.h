@@ -6,8 +6,8 @@
 
 #include <filesystem>
 
-#include "mpi/averager/resharding.h"
 #include "mpi/control/membership.h"
+#include "training/host/resharding.h"
 
 namespace gradwire::mpi {
 

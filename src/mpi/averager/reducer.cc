@@ -3,8 +3,8 @@
 #include <algorithm>
 #include <random>
 
-#include "mpi/averager/elements.h"
 #include "mpi/collectives/lossy_allreduce.h"
+#include "training/host/elements.h"
 
 namespace gradwire::mpi {
 
@@ -27,7 +27,7 @@ void Reducer::connect(const Communicator& communicator) {
 
 const LossyBucket* Reducer::any_lossy_bucket() const {
   for (std::size_t index = 0; index < plans_.size(); ++index)
-    if (is_lossy(index)) return &lossy_->bucket(index);
+    if (is_lossy(index)) return &lossy()->bucket(index);
   return nullptr;
 }
 
@@ -52,8 +52,8 @@ std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
                                            std::span<const std::uint8_t> is_used,
                                            const Weighting& weighting) {
   if (is_lossy(index)) {
-    const std::span<std::uint8_t> values = lossy_->begin_bucket(index, buffer, is_used, weighting);
-    return start_lossy(context, lossy_->bucket(index), values, {});
+    const std::span<std::uint8_t> values = lossy()->begin_bucket(index, buffer, is_used, weighting);
+    return start_lossy(context, lossy()->bucket(index), values, {});
   }
   const Bucket& bucket = layout_->buckets()[index];
   const std::span<std::uint8_t> data = bucket.part_of(buffer);
@@ -84,7 +84,7 @@ std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
 
 void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const {
   const Bucket& bucket = layout_->buckets()[index];
-  is_lossy(index) ? lossy_->end_bucket(index, buffer, factor)
+  is_lossy(index) ? lossy()->end_bucket(index, buffer, factor)
                   : weigh_elements(factor, bucket.dtype, bucket.part_of(buffer));
 }
 

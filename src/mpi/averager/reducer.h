@@ -3,22 +3,21 @@
 
 #include <memory>
 
-#include "mpi/averager/lossy_means.h"
+#include "mpi/averager/weighting.h"
 #include "mpi/collectives/allreduce_plan.h"
 #include "mpi/collectives/coding_choice.h"
-#include "training/spec.h"
+#include "training/host/method.h"
 
 namespace gradwire::mpi {
 
 class Reducer {
  public:
-  /// The arguments must outlive it. Under a lossy spec, `set_lossy` must follow.
-  Reducer(const training::TrainingSpec& spec, const Layout& layout)
-      : spec_(&spec), layout_(&layout) {}
+  /// The method must outlive it.
+  explicit Reducer(const TrainingMethod& method)
+      : method_(&method), spec_(&method.spec()), layout_(&method.layout()) {}
 
   /// It is null unless the spec is lossy.
-  LossyMeans* lossy() const noexcept { return lossy_.get(); }
-  void set_lossy(std::unique_ptr<LossyMeans> lossy) noexcept { lossy_ = std::move(lossy); }
+  LossyMeans* lossy() const noexcept { return method_->lossy(); }
   /// What the ranks compare of it holds for all. It is null if no bucket is lossy.
   const LossyBucket* any_lossy_bucket() const;
 
@@ -46,12 +45,12 @@ class Reducer {
  private:
   /// Returns the dtype in which a bucket travels.
   DType sent_dtype(const Bucket& bucket) const;
-  bool is_lossy(std::size_t index) const { return lossy_ && lossy_->takes(index); }
+  bool is_lossy(std::size_t index) const { return lossy() != nullptr && lossy()->takes(index); }
   bool codes(const Link& link) const;
 
+  const TrainingMethod* method_;
   const training::TrainingSpec* spec_;
   const Layout* layout_;
-  std::unique_ptr<LossyMeans> lossy_;
   std::vector<AllreducePlan> plans_;  ///< These are by bucket.
   std::optional<CodingChoice> choice_;
 };

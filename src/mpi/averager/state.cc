@@ -9,10 +9,10 @@
 #include <thread>
 
 #include "base/fail.h"
-#include "mpi/averager/elements.h"
 #include "mpi/averager/other_calls.h"
 #include "mpi/control/allreduce_call.h"
 #include "mpi/control/comparison.h"
+#include "training/host/elements.h"
 #include "training/nodes.h"
 
 namespace gradwire::mpi {
@@ -34,6 +34,7 @@ GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
       }()),
       ranks_(comm, method_ ? layout().bytes() : 0),
       replicas_(meet()),
+      reducer_(*method_),
       plain_bytes_(training::plain_bytes(training::Ring::of_nodes, nodes(), ranks_.rank(),
                                          layout().bytes())),
       order_(layout().buckets().size()),
@@ -42,10 +43,10 @@ GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
   std::iota(order_.rbegin(), order_.rend(), std::size_t{0});
   ranks_.agree(kAveragerName, [&] {
     method_->locate(ranks_.rank(), nodes());
-    method_->reducer().connect(ranks_.channel().communicator());
+    reducer_.connect(ranks_.channel().communicator());
     return "";
   });
-  if (CodingChoice* const choice = method_->reducer().choice()) {
+  if (CodingChoice* const choice = reducer_.choice()) {
     Comparison measurement(kAveragerName, [] { return "the link"; }, choice);
     ranks_.run(measurement);
     stats_.link_bytes_per_s = 1 / ranks_.channel().state().context.link.byte_s;
@@ -100,17 +101,18 @@ void GradientAverager::State::begin(FlatBuffer gradients, std::optional<std::uin
   ranks("begin");
   gradients_ = gradients.bytes();
   std::optional<Error> refusal;
+  Bytes journal;
   try {
     if (std::exchange(needs_resync_, false) && !ranks_.has_joined()) {
       method_->advice().warn(
           "this method lets the ranks' weights drift apart; call resync after every step");
     }
-    refusal = method_->begin_step();
+    refusal = method_->begin_step(ranks_.has_joined() ? nullptr : &journal);
     if (overlaps && !thread_) start_thread();
-    make_step(samples);
+    make_step(samples, journal);
   } catch (const std::exception&) {
     refusal = current_error();
-    make_step(samples);
+    make_step(samples, journal);
   }
   if (refusal) step_->fail(*refusal);
   step_->start();
@@ -119,19 +121,18 @@ void GradientAverager::State::begin(FlatBuffer gradients, std::optional<std::uin
   if (step_->counts_samples()) thread_->wake();
 }
 
-void GradientAverager::State::make_step(std::optional<std::uint64_t> samples) {
+void GradientAverager::State::make_step(std::optional<std::uint64_t> samples, ByteSpan journal) {
   Bytes details{static_cast<std::uint8_t>(samples ? 1 : 0)};
-  ByteWriter(details).bytes(method_->journal().bytes());
+  ByteWriter(details).bytes(journal);
   ranks_.announce(Membership::Activity::step, details);
   step_ = std::make_unique<Step>(
-      layout(), method_->reducer(), ranks_, replicas_, gradients_,
+      layout(), reducer_, ranks_, replicas_, gradients_,
       Step::Plan{
           .order = order_,
           .may_reorder = method_->allows_any_order() && std::has_single_bit(stats_.steps + 1),
           .is_serial = !method_->allows_any_order(),
           .samples = samples,
       });
-  method_->journal().clear();
 }
 
 void GradientAverager::State::start_thread() {
@@ -161,7 +162,10 @@ void GradientAverager::State::finish(std::optional<std::string_view> failure) {
   stats_.wait_seconds +=
       std::chrono::duration<double>(std::chrono::steady_clock::now() - start).count();
   count(step->stats());
-  const std::optional<Error> error = method_->end_step(*step, gradients_);
+  if (step->error()) method_->fail_step();
+  const std::optional<Error> error =
+      step->error() ? step->error()
+                    : method_->commit(step->findings(), step->is_used(), gradients_);
   replicas_.end_step(/*has_succeeded=*/!error);
   if (error) {
     ++stats_.failed_steps;
@@ -207,10 +211,10 @@ void GradientAverager::State::resync(std::span<std::uint8_t> weights) {
     return "";
   });
   ranks_.run(census);
-  const double factor = Weighting::of(ranks_.attendance(), ranks_.rank()).factor;
+  const double factor = weighting_of(ranks_.attendance(), ranks_.rank()).factor;
   for (const Bucket& bucket : layout().buckets()) {
     weigh_elements(factor, bucket.dtype, bucket.part_of(weights));
-    const Options options = method_->reducer().lossless_options(bucket);
+    const Options options = reducer_.lossless_options(bucket);
     const AllreduceCall::Arguments arguments{
         .recvbuf = bucket.part_of(weights).data(),
         .count = static_cast<MPI_Count>(bucket.bytes / element_size(bucket.dtype)),
@@ -258,8 +262,8 @@ std::vector<std::optional<int>> GradientAverager::State::join_all(std::span<cons
   std::vector<std::optional<int>> roots;
   try {
     follow_all(joiners, has_followed);
-    for (const auto& [averager, gradients] : joiners)
-      roots.push_back(averager->state_->end_join(gradients.bytes(), has_followed[roots.size()]));
+    for (const Joiner& joiner : joiners)
+      roots.push_back(joiner.averager->state_->end_join(has_followed[roots.size()]));
   } catch (...) {
     for (const Joiner& joiner : joiners) joiner.averager->state_->ranks_.end_join();
     throw;
@@ -303,14 +307,14 @@ bool GradientAverager::State::follow_next(std::span<std::uint8_t> gradients) {
   return true;
 }
 
-std::optional<int> GradientAverager::State::end_join(std::span<std::uint8_t> gradients,
-                                                     bool has_followed) {
+std::optional<int> GradientAverager::State::end_join(bool has_followed) {
   const std::optional<unsigned> leader = ranks_.end_join();
   if (!leader) return std::nullopt;
   const int root = static_cast<int>(*leader);
   if (method_->is_lossy()) {
-    const Bytes journal = broadcast_any_bytes(ranks_, "journal", method_->journal().bytes(), root);
-    if (has_followed) method_->replay(journal, gradients);
+    const Bytes journal =
+        broadcast_any_bytes(ranks_, "journal", method_->journal(/*with_settings=*/true), root);
+    if (has_followed) method_->follow(journal);
   }
   return root;
 }
@@ -339,7 +343,7 @@ void GradientAverager::State::follow_step(ByteSpan details, std::span<std::uint8
   const bool has_samples = details.front() != 0;
   std::optional<Error> failure;
   try {
-    method_->replay(details.subspan(1), gradients);
+    method_->follow(details.subspan(1));
   } catch (const std::exception&) {
     failure = current_error();
   }

@@ -1,7 +1,6 @@
 // What is behind a GradientAverager: it runs the steps and the other collectives.
 #pragma once
 
-#include "mpi/averager/method.h"
 #include "mpi/averager/step_thread.h"
 
 namespace gradwire::mpi {
@@ -23,7 +22,7 @@ class GradientAverager::State {
   Membership& ranks(const char* call);
   std::shared_ptr<void> own_buffer();
   const AveragerStats& stats() const noexcept { return stats_; }
-  bool is_first_rank() const noexcept { return ranks_.rank() == 0; }
+  unsigned rank() const noexcept { return ranks_.rank(); }
   bool is_used(std::size_t parameter) const { return is_used_[parameter]; }
   bool needs_resync() const noexcept { return needs_resync_; }
   void check_between_steps(const char* call) const;
@@ -45,12 +44,12 @@ class GradientAverager::State {
     return ranks_.channel().communicator().nodes();
   }
   void start_thread();
-  void make_step(std::optional<std::uint64_t> samples);
+  void make_step(std::optional<std::uint64_t> samples, ByteSpan journal);
   void run_to_end();
   void count(const ExchangeStats& sent);
   static void follow_all(std::span<const Joiner> joiners, std::vector<bool>& has_followed);
   bool follow_next(std::span<std::uint8_t> gradients);
-  std::optional<int> end_join(std::span<std::uint8_t> gradients, bool has_followed);
+  std::optional<int> end_join(bool has_followed);
   void follow(const Membership::Briefing& briefing, std::span<std::uint8_t> gradients);
   void follow_step(ByteSpan details, std::span<std::uint8_t> gradients);
 
@@ -58,6 +57,7 @@ class GradientAverager::State {
   std::unique_ptr<TrainingMethod> method_;
   Membership ranks_;
   Replicas replicas_;
+  Reducer reducer_;
   std::shared_ptr<void> buffer_;
   std::uint64_t plain_bytes_ = 0;   ///< A step would send these without compression.
   std::vector<std::size_t> order_;  ///< The next step exchanges the buckets in this order.

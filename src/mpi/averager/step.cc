@@ -170,7 +170,7 @@ bool Step::supply() {
     if (is_ready && may_start(plan_.order[started_])) {
       const std::size_t bucket = plan_.order[started_];
       const Weighting weighting = counts_samples_ || started_ > 0
-                                      ? Weighting::of(state().attendance, ranks_->rank())
+                                      ? weighting_of(state().attendance, ranks_->rank())
                                       : Weighting{.factor = has_samples_ ? 1.0 : 0.0};
       run(reducer_->start(context(), bucket, buffer_, is_used_here_, weighting), bucket);
       copied_bytes_ += reducer_->copied_bytes(bucket);
@@ -188,7 +188,7 @@ void Step::finish(std::size_t id) {
   const Attendance& attendance = state().attendance;
   const bool ran_ahead = !counts_samples_ && id == plan_.order.front();
   reducer_->end(id, buffer_,
-                ran_ahead ? Weighting::of(attendance, attendance.leader().value_or(0)).factor : 1);
+                ran_ahead ? weighting_of(attendance, attendance.leader().value_or(0)).factor : 1);
   copied_bytes_ -= reducer_->copied_bytes(id);
   ++finished_;
 }

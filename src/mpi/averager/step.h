@@ -9,8 +9,8 @@
 #include <mutex>
 
 #include "mpi/averager/reducer.h"
-#include "mpi/averager/replicas.h"
 #include "mpi/control/membership.h"
+#include "training/host/replicas.h"
 
 namespace gradwire::mpi {
 

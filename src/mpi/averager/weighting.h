@@ -2,28 +2,22 @@
 #pragma once
 
 #include "mpi/control/attendance.h"
+#include "training/host/lossy_means.h"
 
 namespace gradwire::mpi {
 
-struct Weighting {
-  /// Each rank's number is that of its samples. Equal numbers give exactly 1, and none give 0.
-  static Weighting of(const Attendance& attendance, unsigned rank) {
-    const auto ranks = static_cast<unsigned>(attendance.slots.size());
-    double total = 0;
-    bool is_even = true;
-    for (unsigned other = 0; other < ranks; ++other) {
-      total += static_cast<double>(attendance.number_of(other));
-      is_even &= attendance.number_of(other) == attendance.number_of(rank);
-    }
-    if (is_even) return {.factor = total > 0 ? 1.0 : 0.0};
-    const auto own = static_cast<double>(attendance.number_of(rank));
-    return {.factor = own * ranks / total, .is_even = false};
+/// Each rank's number is that of its samples. Equal numbers give exactly 1, and none give 0.
+inline Weighting weighting_of(const Attendance& attendance, unsigned rank) {
+  const auto ranks = static_cast<unsigned>(attendance.slots.size());
+  double total = 0;
+  bool is_even = true;
+  for (unsigned other = 0; other < ranks; ++other) {
+    total += static_cast<double>(attendance.number_of(other));
+    is_even &= attendance.number_of(other) == attendance.number_of(rank);
   }
-
-  /// This rank's gradients are multiplied by it before they are sent, so residuals keep the unit of
-  /// the means. With 0 they are replaced by zeros, whatever they are.
-  double factor = 1;
-  bool is_even = true;  ///< No rank has a factor above 1. All ranks know that alike.
-};
+  if (is_even) return {.factor = total > 0 ? 1.0 : 0.0};
+  const auto own = static_cast<double>(attendance.number_of(rank));
+  return {.factor = own * ranks / total, .is_even = false};
+}
 
 }  // namespace gradwire::mpi

@@ -7,8 +7,8 @@
 #include "exchange/exact/settings.h"
 #include "exchange/lossy/among_nodes.h"
 #include "exchange/protocol/flows.h"
-#include "mpi/collectives/local_group.h"
 #include "mpi/collectives/multiplexed.h"
+#include "training/host/local_group.h"
 
 namespace gradwire::mpi {
 

@@ -8,7 +8,7 @@
 #include "base/threads/cores.h"
 #include "exchange/exact/piece_coder.h"
 #include "exchange/protocol/stats.h"
-#include "mpi/collectives/local_group.h"
+#include "training/host/local_group.h"
 #include "training/link.h"
 
 namespace gradwire::mpi {

@@ -1,4 +1,4 @@
-#include "mpi/averager/weight_sample.h"
+#include "training/host/weight_sample.h"
 
 #include <algorithm>
 #include <cfloat>

@@ -1,4 +1,4 @@
-#include "mpi/averager/method.h"
+#include "training/host/method.h"
 
 #include <algorithm>
 #include <cfloat>
@@ -6,7 +6,7 @@
 
 #include "base/fail.h"
 #include "methods/warnings.h"
-#include "mpi/collectives/local_group.h"
+#include "training/host/local_group.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -49,7 +49,6 @@ std::string LoadedState::describe() const {
 TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters)
     : spec_(training::TrainingSpec::parse(spec)),
       layout_(std::move(parameters)),
-      reducer_(spec_, layout_),
       optimizers_(layout_.parameters().size()) {
   if (spec_.is_blockwise()) {
     fail(ErrorKind::invalid_argument,
@@ -71,18 +70,18 @@ void TrainingMethod::locate(unsigned rank, const std::vector<std::uint32_t>& nod
   const LossyState method(spec_.text, 0, 1);
   LocalGroup group = choose_group(method, tensors, rank, nodes);
   group_nodes_ = group.nodes;
-  reducer_.set_lossy(std::make_unique<LossyMeans>(spec_, layout_, std::move(group)));
+  lossy_ = std::make_unique<LossyMeans>(spec_, layout_, std::move(group), advice_);
   advice_.warn(lossy::ineffective_spec_warning(method, tensors));
   if (std::ranges::count(layout_.buckets(), DType::f64, &Bucket::dtype) > 0)
     advice_.warn("lossy methods do not apply to f64 gradients; they are sent without loss");
 }
 
 bool TrainingMethod::allows_any_order() const {
-  return !spec_.is_lossy || !reducer_.lossy()->state().spans_model();
+  return !spec_.is_lossy || !lossy_->state().spans_model();
 }
 
 bool TrainingMethod::may_have_drifted() const {
-  return spec_.is_lossy && steps_ > 0 && reducer_.lossy()->state().resync_interval() > 0;
+  return spec_.is_lossy && steps_ > 0 && lossy_->state().resync_interval() > 0;
 }
 
 // --- the loop ----------------------------------------------------------------------------------
@@ -91,7 +90,6 @@ void TrainingMethod::set_optimizer(const OptimizerSettings& settings,
                                    std::optional<std::size_t> parameter) {
   if (parameter) layout_.check_trained(*parameter);
   optimizers_.set(settings, parameter);
-  if (spec_.is_lossy) journal_.set_optimizer(settings, parameter);
 }
 
 SgdSettings TrainingMethod::sgd(std::size_t parameter) {
@@ -106,7 +104,7 @@ AdamSettings TrainingMethod::adam(std::size_t parameter) {
   layout_.check_trained(parameter);
   is_stopped_ = false;
   // The method has already counted the step that the optimizer is about to take.
-  const std::uint64_t steps = spec_.is_lossy ? reducer_.lossy()->state().step() : 0;
+  const std::uint64_t steps = spec_.is_lossy ? lossy_->state().step() : 0;
   if (const auto settings = optimizers_.adam(parameter, std::max<std::uint64_t>(steps, 1) - 1))
     return *settings;
   fail(ErrorKind::invalid_argument, "adam: first pass AdamSettings for '{}' to set_optimizer",
@@ -117,62 +115,61 @@ void TrainingMethod::set_loss_scale(std::optional<double> scale) {
   if (scale && (std::isnan(*scale) || *scale < FLT_MIN || *scale > FLT_MAX))
     fail(ErrorKind::invalid_argument, "the loss scale must be above 0 and finite, not {}", *scale);
   loss_scale_ = scale;
-  if (spec_.is_lossy) journal_.set_loss_scale(scale);
 }
 
 void TrainingMethod::watch(std::span<const std::size_t> held) {
-  if (!spec_.is_lossy) return;
-  reducer_.lossy()->observer().watch(held);
-  journal_.watch(held);
+  if (lossy_) lossy_->observer().watch(held);
 }
 
 bool TrainingMethod::is_awaited(std::size_t parameter) const {
-  return spec_.is_lossy && reducer_.lossy()->observer().is_awaited(parameter);
+  return spec_.is_lossy && lossy_->observer().is_awaited(parameter);
 }
 
 void TrainingMethod::note_left(std::span<const SeenGradient> gradients) {
-  if (spec_.is_lossy) journal_.note_left(reducer_.lossy()->observer().note_left(gradients));
+  if (lossy_) lossy_->observer().note_left(gradients);
 }
 
 void TrainingMethod::note_applied(std::span<const SeenGradient> gradients) {
-  if (spec_.is_lossy) journal_.note_applied(reducer_.lossy()->observer().note_applied(gradients));
-}
-
-void TrainingMethod::note_applied(std::vector<Observer::Applied> gradients) {
-  reducer_.lossy()->observer().note_applied(std::move(gradients));
-}
-
-void TrainingMethod::replay(ByteSpan journal, std::span<std::uint8_t> means) {
-  if (!spec_.is_lossy) return;
-  layout_.check_buffer("gradients", means);
-  // What this rank has seen of its own gradients says nothing about the others' loop.
-  reducer_.lossy()->observer().forget_gradients();
-  Journal::replay(journal, *this, means);
-  optimizers_.mark_read();
-  is_stopped_ = false;
+  if (lossy_) lossy_->observer().note_applied(gradients);
 }
 
 void TrainingMethod::discard() {
-  if (!spec_.is_lossy) return;
-  reducer_.lossy()->observer().discard();
-  journal_.discard();
+  if (!lossy_) return;
+  lossy_->observer().discard();
   optimizers_.mark_read();
   is_stopped_ = false;
 }
 
-std::vector<std::string> TrainingMethod::take_warnings() {
-  if (spec_.is_lossy)
-    for (const std::string& text : reducer_.lossy()->loop().take_warnings()) advice_.warn(text);
-  return advice_.take();
+Bytes TrainingMethod::journal(bool with_settings) {
+  const Bytes events = lossy_->loop().journal(loss_scale_);
+  Bytes journal;
+  ByteWriter out(journal);
+  out.varint(events.size());
+  out.bytes(events);
+  if (with_settings) optimizers_.write(out);
+  return journal;
+}
+
+void TrainingMethod::follow(ByteSpan journal) {
+  if (journal.empty()) return;
+  ByteReader in(journal);
+  loss_scale_ = lossy_->observer().follow(in.bytes("events", in.varint("size")));
+  if (in.left() > 0) optimizers_.take(in);
+  optimizers_.mark_read();
+  is_stopped_ = false;
 }
 
 // --- a step ------------------------------------------------------------------------------------
 
-std::optional<Error> TrainingMethod::begin_step() {
+std::optional<Error> TrainingMethod::begin_step(Bytes* journal) {
   if (!spec_.is_lossy) return std::nullopt;
-  LossyMeans& lossy = *reducer_.lossy();
-  is_stopped_ |= optimizers_.are_unread() && !lossy.observer().is_watching();
-  optimizers_.hand_over(lossy);
+  LossyMeans& lossy = *lossy_;
+  if (journal != nullptr) {
+    is_stopped_ |= optimizers_.are_unread() && !lossy.observer().is_watching();
+    optimizers_.hand_over(lossy);
+    lossy.observer().assume_step();
+    *journal = this->journal(/*with_settings=*/false);
+  }
   lossy.begin_step(loss_scale_);
   if (lossy.state().step() == 0 && spec_.has_state && optimizers_.have_history()) {
     advice_.warn(
@@ -188,26 +185,24 @@ std::optional<Error> TrainingMethod::begin_step() {
                 spec_.text.substr(0, spec_.text.find('\n'))));
 }
 
-std::optional<Error> TrainingMethod::end_step(const Step& step, std::span<std::uint8_t> buffer) {
-  if (!spec_.is_lossy) {
-    if (!step.error()) ++steps_;
-    return step.error();
+std::optional<Error> TrainingMethod::commit(std::uint32_t findings,
+                                            const std::vector<bool>& is_used,
+                                            std::span<std::uint8_t> buffer) {
+  if (lossy_) {
+    if (std::optional<Error> refusal = lossy_->commit(findings, is_used, buffer)) return refusal;
+    optimizers_.adapt(*lossy_, is_used);
   }
-  LossyMeans& lossy = *reducer_.lossy();
-  if (step.error()) {
-    lossy.fail_step();
-    return step.error();
-  }
-  std::optional<Error> refusal = lossy.commit(step.findings(), step.is_used(), buffer);
-  if (refusal) return refusal;
-  optimizers_.adapt(lossy, step.is_used());
   ++steps_;
   return std::nullopt;
 }
 
+void TrainingMethod::fail_step() {
+  if (lossy_) lossy_->fail_step();
+}
+
 bool TrainingMethod::is_resync_due() const {
-  if (!spec_.is_lossy || reducer_.lossy()->has_overflowed()) return false;
-  const LossyState& state = reducer_.lossy()->state();
+  if (!spec_.is_lossy || lossy_->has_overflowed()) return false;
+  const LossyState& state = lossy_->state();
   return state.resync_interval() > 0 && state.step() % state.resync_interval() == 0;
 }
 
@@ -217,8 +212,8 @@ SavedAverager TrainingMethod::saved_head() const {
   SavedAverager saved;
   saved.steps = steps_;
   if (!spec_.is_lossy) return saved;
-  saved.group = reducer_.lossy()->group();
-  for (const std::size_t p : reducer_.lossy()->parameters())
+  saved.group = lossy_->group();
+  for (const std::size_t p : lossy_->parameters())
     saved.names.push_back(layout_.parameters()[p].name);
   return saved;
 }
@@ -226,16 +221,15 @@ SavedAverager TrainingMethod::saved_head() const {
 Bytes TrainingMethod::save(std::span<const SeenGradient> left) const {
   SavedAverager saved = saved_head();
   if (!spec_.is_lossy) return saved.head();
-  LossyMeans& lossy = *reducer_.lossy();
-  const auto settlement = lossy.loop().settle_for_now(lossy.observer().sights_of(left),
-                                                      /*holds_shards=*/false, /*world=*/1);
+  LossyMeans& lossy = *lossy_;
+  const auto settlement = lossy.observer().save(left);
   saved.history = settlement->history();
   Bytes bytes = saved.head();
   lossy.state().save([&bytes](ByteSpan piece) { ByteWriter(bytes).bytes(piece); });
   return bytes;
 }
 
-LoadedState TrainingMethod::read(ByteSpan bytes, const std::optional<LocalGroup>& group) const {
+LoadedState TrainingMethod::read(ByteSpan bytes, const std::optional<LocalGroup>& group) {
   const SavedAverager own = saved_head();
   SavedAverager saved = group ? own : SavedAverager::parse(bytes);
   if (group) {
@@ -257,7 +251,7 @@ LoadedState TrainingMethod::read(ByteSpan bytes, const std::optional<LocalGroup>
   check_owner(saved, own);
   if (!group) add_bare_tensors(saved, own);
   check_parameters(saved, own);
-  auto lossy = std::make_unique<LossyMeans>(spec_, layout_, saved.group);
+  auto lossy = std::make_unique<LossyMeans>(spec_, layout_, saved.group, advice_);
   lossy->state().load(saved.state);
   lossy->loop().load(saved.history);
   const std::uint64_t steps = saved.steps.value_or(lossy->state().step());
@@ -265,7 +259,7 @@ LoadedState TrainingMethod::read(ByteSpan bytes, const std::optional<LocalGroup>
 }
 
 LoadedState TrainingMethod::read(const SavedJob& job, unsigned rank,
-                                 const std::vector<std::uint32_t>& nodes) const {
+                                 const std::vector<std::uint32_t>& nodes) {
   if (job.ranks == 0) fail(ErrorKind::invalid_argument, "saved: no state is given");
   {
     const Bytes bytes = job.read(rank % job.ranks);
@@ -279,7 +273,7 @@ LoadedState TrainingMethod::read(const SavedJob& job, unsigned rank,
     }
     check_parameters(saved, saved_head());
   }
-  const std::vector<LossyTensor> tensors = tensors_of(layout_, reducer_.lossy()->parameters());
+  const std::vector<LossyTensor> tensors = tensors_of(layout_, lossy_->parameters());
   return read(reshard(job, spec_.text, tensors, rank, nodes), std::nullopt);
 }
 
@@ -291,7 +285,7 @@ void TrainingMethod::resume(LoadedState loaded) {
     advice_.warn("the checkpoint groups the ranks differently, which may be slower");
   optimizers_.reset();
   is_stopped_ = false;
-  reducer_.set_lossy(std::move(loaded.lossy));
+  lossy_ = std::move(loaded.lossy);
 }
 
 }  // namespace gradwire::mpi

@@ -1,4 +1,4 @@
-#include "mpi/averager/replicas.h"
+#include "training/host/replicas.h"
 
 #include <algorithm>
 #include <cmath>

@@ -1,4 +1,4 @@
-#include "mpi/averager/optimizers.h"
+#include "training/host/optimizers.h"
 
 #include "training/delay.h"
 
@@ -27,6 +27,63 @@ training::Optimizer optimizer_of(const OptimizerSettings& settings) {
   };
 }
 
+void put_flag(ByteWriter& out, bool flag) { out.u8(flag ? 1 : 0); }
+bool get_flag(ByteReader& in) { return in.u8("flag") != 0; }
+void put_number(ByteWriter& out, double value) { out.u64(std::bit_cast<std::uint64_t>(value)); }
+double get_number(ByteReader& in) { return std::bit_cast<double>(in.u64("number")); }
+
+template <typename Value>
+void put_optional(ByteWriter& out, std::optional<Value> value) {
+  put_flag(out, value.has_value());
+  if (value) out.u64(std::bit_cast<std::uint64_t>(*value));
+}
+
+template <typename Value>
+std::optional<Value> get_optional(ByteReader& in) {
+  if (!get_flag(in)) return std::nullopt;
+  return std::bit_cast<Value>(in.u64("value"));
+}
+
+OptimizerSettings get_settings(ByteReader& in) {
+  const unsigned kind = in.u8("optimizer");
+  if (kind == OptimizerSettings(SgdSettings()).index()) {
+    return SgdSettings{
+        .momentum = get_number(in),
+        .dampening = get_number(in),
+        .nesterov = get_flag(in),
+        .has_stepped = get_flag(in),
+    };
+  }
+  if (kind == OptimizerSettings(AdamSettings()).index()) {
+    return AdamSettings{
+        .beta1 = get_number(in),
+        .beta2 = get_number(in),
+        .steps = get_optional<std::uint64_t>(in),
+    };
+  }
+  const ByteSpan name = in.bytes("name", in.varint("length"));
+  return OtherOptimizer{.name = {name.begin(), name.end()}, .momentum = get_optional<double>(in)};
+}
+
+void put_settings(ByteWriter& out, const OptimizerSettings& settings) {
+  out.u8(static_cast<std::uint8_t>(settings.index()));
+  if (const auto* sgd = std::get_if<SgdSettings>(&settings)) {
+    put_number(out, sgd->momentum);
+    put_number(out, sgd->dampening);
+    put_flag(out, sgd->nesterov);
+    put_flag(out, sgd->has_stepped);
+  } else if (const auto* adam = std::get_if<AdamSettings>(&settings)) {
+    put_number(out, adam->beta1);
+    put_number(out, adam->beta2);
+    put_optional(out, adam->steps);
+  } else {
+    const auto& other = std::get<OtherOptimizer>(settings);
+    out.varint(other.name.size());
+    out.bytes(bytes_of(other.name));
+    put_optional(out, other.momentum);
+  }
+}
+
 }  // namespace
 
 Optimizers::Optimizers(std::size_t parameters) : records_(parameters) {
@@ -43,6 +100,19 @@ void Optimizers::set(const OptimizerSettings& settings, std::optional<std::size_
   } else {
     for (Record& record : records_) record.described = described;
   }
+}
+
+void Optimizers::write(ByteWriter& out) const {
+  for (const Record& record : records_) {
+    const std::optional<OptimizerSettings>& settings = record.described->settings;
+    put_flag(out, settings.has_value());
+    if (settings) put_settings(out, *settings);
+  }
+}
+
+void Optimizers::take(ByteReader& in) {
+  for (std::size_t p = 0; p < records_.size(); ++p)
+    if (get_flag(in)) set(get_settings(in), p);
 }
 
 bool Optimizers::have_history() const {
@@ -73,19 +143,20 @@ void Optimizers::hand_over(LossyMeans& lossy) {
   reset();
   for_each_group(lossy,
                  [&](const training::Numbers& tensors, const training::Optimizer& optimizer) {
-                   for (const std::size_t t : lossy.loop().hand_over(tensors, optimizer))
+                   for (const std::size_t t :
+                        lossy.loop().describe(training::Fact::stepped_by, tensors, optimizer))
                      records_[lossy.parameters()[t]].is_taken_over = true;
                  });
 }
 
 void Optimizers::adapt(LossyMeans& lossy, const std::vector<bool>& is_used) {
-  for_each_group(lossy,
-                 [&](const training::Numbers& tensors, const training::Optimizer& optimizer) {
-                   for (const auto& [t, factor] : lossy.loop().mean_factors(tensors))
-                     records_[lossy.parameters()[t]].mean_factor = factor;
-                   for (const auto& [t, delay] : lossy.loop().delays(tensors, optimizer))
-                     records_[lossy.parameters()[t]].delay = delay;
-                 });
+  for_each_group(
+      lossy, [&](const training::Numbers& tensors, const training::Optimizer& optimizer) {
+        const auto [mean_factors, delays] = lossy.loop().adapt(tensors, tensors, optimizer);
+        for (const auto& [t, factor] : mean_factors)
+          records_[lossy.parameters()[t]].mean_factor = factor;
+        for (const auto& [t, delay] : delays) records_[lossy.parameters()[t]].delay = delay;
+      });
   for (const std::size_t p : lossy.parameters()) {
     Record& record = records_[p];
     record.is_changed =

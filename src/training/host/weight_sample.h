@@ -4,7 +4,7 @@
 #include <map>
 
 #include "base/bytes.h"
-#include "mpi/averager/layout.h"
+#include "training/host/layout.h"
 
 namespace gradwire::mpi {
 

@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "gradwire/averager.h"
+#include "gradwire/averager_types.h"
 
 namespace gradwire::mpi {
 

@@ -1,4 +1,4 @@
-#include "mpi/collectives/local_group.h"
+#include "training/host/local_group.h"
 
 #include <algorithm>
 #include <numeric>

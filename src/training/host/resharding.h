@@ -7,7 +7,7 @@
 
 #include <functional>
 
-#include "mpi/averager/saved_averager.h"
+#include "training/host/saved_averager.h"
 
 namespace gradwire::mpi {
 

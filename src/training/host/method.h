@@ -1,12 +1,10 @@
 // All that a GradientAverager keeps from step to step: the method's state, what is known of each
-// parameter's optimizer, and the warnings. It never calls MPI.
+// parameter's optimizer, and the warnings.
 #pragma once
 
 #include "gradwire/nodes.h"
-#include "mpi/averager/journal.h"
-#include "mpi/averager/optimizers.h"
-#include "mpi/averager/resharding.h"
-#include "mpi/averager/step.h"
+#include "training/host/optimizers.h"
+#include "training/host/resharding.h"
 
 namespace gradwire::mpi {
 
@@ -35,9 +33,10 @@ class TrainingMethod {
 
   bool is_lossy() const noexcept { return spec_.is_lossy; }
   const Layout& layout() const noexcept { return layout_; }
-  Reducer& reducer() noexcept { return reducer_; }
+  const training::TrainingSpec& spec() const noexcept { return spec_; }
+  /// It is null unless the spec is lossy.
+  LossyMeans* lossy() const noexcept { return lossy_.get(); }
   training::Advice& advice() noexcept { return advice_; }
-  Journal& journal() noexcept { return journal_; }
   /// Returns the number of successful steps, including those before a checkpoint.
   std::uint64_t steps() const noexcept { return steps_; }
   /// Tells whether the method itself may have made the ranks' weights differ.
@@ -54,24 +53,25 @@ class TrainingMethod {
   bool is_awaited(std::size_t parameter) const;
   void note_left(std::span<const SeenGradient> gradients);
   void note_applied(std::span<const SeenGradient> gradients);
-  void note_applied(std::vector<Observer::Applied> gradients);
   void discard();
-  /// Takes another rank's journal in place of those calls. See Journal::replay.
-  void replay(ByteSpan journal, std::span<std::uint8_t> means);
-  std::vector<std::string> take_warnings();
 
-  /// Returns why the step must fail, if it must.
-  std::optional<Error> begin_step();
-  /// Commits a step that is done, or takes it back and returns its error.
-  std::optional<Error> end_step(const Step& step, std::span<std::uint8_t> buffer);
+  /// Returns what a rank that has joined needs in place of those calls, under a lossy spec.
+  Bytes journal(bool with_settings);
+  void follow(ByteSpan journal);
+
+  /// Returns why the step must fail, if it must. An active rank passes a place for its journal.
+  std::optional<Error> begin_step(Bytes* journal);
+  /// Commits a step whose exchanges have succeeded, or takes it back and returns why.
+  std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
+                              std::span<std::uint8_t> buffer);
+  void fail_step();
   /// Tells whether the weights are to be averaged after that step.
   bool is_resync_due() const;
 
   Bytes save(std::span<const SeenGradient> left) const;
-  LoadedState read(ByteSpan bytes, const std::optional<LocalGroup>& group) const;
+  LoadedState read(ByteSpan bytes, const std::optional<LocalGroup>& group);
   /// Reads this rank's share of another job's states.
-  LoadedState read(const SavedJob& job, unsigned rank,
-                   const std::vector<std::uint32_t>& nodes) const;
+  LoadedState read(const SavedJob& job, unsigned rank, const std::vector<std::uint32_t>& nodes);
   void resume(LoadedState loaded);
 
  private:
@@ -80,9 +80,8 @@ class TrainingMethod {
   training::Advice advice_;
   training::TrainingSpec spec_;
   Layout layout_;
-  Reducer reducer_;
+  std::unique_ptr<LossyMeans> lossy_;
   Optimizers optimizers_;
-  Journal journal_;
   std::uint64_t steps_ = 0;
   std::optional<double> loss_scale_;
   /// The loop has changed the weights without the settings that the method needs.

@@ -1,4 +1,4 @@
-#include "mpi/averager/layout.h"
+#include "training/host/layout.h"
 
 #include <algorithm>
 #include <numeric>

@@ -1,4 +1,4 @@
-#include "mpi/averager/elements.h"
+#include "training/host/elements.h"
 
 #include <algorithm>
 #include <array>

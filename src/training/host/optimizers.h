@@ -3,7 +3,7 @@
 
 #include <memory>
 
-#include "mpi/averager/lossy_means.h"
+#include "training/host/lossy_means.h"
 
 namespace gradwire::mpi {
 
@@ -13,6 +13,9 @@ class Optimizers {
 
   /// Describes the optimizer of one parameter, or of all.
   void set(const OptimizerSettings& settings, std::optional<std::size_t> parameter);
+  /// These pass the descriptions on to a rank that has joined.
+  void write(ByteWriter& out) const;
+  void take(ByteReader& in);
   /// Tells whether any has taken steps before, as far as that is known.
   bool have_history() const;
 

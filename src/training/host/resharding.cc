@@ -1,4 +1,4 @@
-#include "mpi/averager/resharding.h"
+#include "training/host/resharding.h"
 
 #include <algorithm>
 #include <array>
@@ -6,7 +6,7 @@
 #include "base/fail.h"
 #include "exchange/protocol/topology.h"
 #include "methods/row_slice.h"
-#include "mpi/collectives/local_group.h"
+#include "training/host/local_group.h"
 
 namespace gradwire::mpi {
 namespace {

@@ -5,11 +5,18 @@
 #include <optional>
 #include <vector>
 
-#include "mpi/averager/observer.h"
-#include "mpi/averager/weighting.h"
+#include "training/host/observer.h"
 #include "training/spec.h"
 
 namespace gradwire::mpi {
+
+/// It turns the plain mean over the ranks into the mean over their samples.
+struct Weighting {
+  /// This rank's gradients are multiplied by it before they are sent, so residuals keep the unit of
+  /// the means. With 0 they are replaced by zeros, whatever they are.
+  double factor = 1;
+  bool is_even = true;  ///< No rank has a factor above 1. All ranks know that alike.
+};
 
 /// Returns the numbers of the parameters that a lossy method takes. It leaves f64 alone.
 std::vector<std::size_t> lossy_parameters(const Layout& layout);
@@ -17,8 +24,10 @@ std::vector<LossyTensor> tensors_of(const Layout& layout, std::span<const std::s
 
 class LossyMeans {
  public:
-  /// The group has a coder for each of `lossy_parameters`. The layout must outlive this object.
-  LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group);
+  /// The group has a coder for each of `lossy_parameters`. The layout and the advice must outlive
+  /// it.
+  LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group,
+             training::Advice& advice);
 
   LossyState& state() noexcept { return state_; }
   const LocalGroup& group() const noexcept { return group_; }
@@ -45,7 +54,7 @@ class LossyMeans {
   std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
                               std::span<std::uint8_t> buffer);
   /// Ends a failed step, and takes it back.
-  void fail_step();
+  void fail_step(const training::Vote& vote = {});
   /// Tells whether the last step's means are NaN, because a scaled gradient was not finite.
   bool has_overflowed() const noexcept { return overflows_; }
   /// Tells whether the last means are finite. A loop skips the others without asking for settings.
@@ -81,6 +90,7 @@ class LossyMeans {
   std::map<std::size_t, Coded> buckets_;
   training::Loop loop_;
   Observer observer_;
+  bool has_state_;
   // These describe the current step.
   std::optional<double> loss_scale_;
   bool overflows_ = false;

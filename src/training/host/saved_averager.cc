@@ -1,4 +1,4 @@
-#include "mpi/averager/saved_averager.h"
+#include "training/host/saved_averager.h"
 
 #include <bit>
 #include <cfloat>

@@ -1,4 +1,4 @@
-#include "mpi/averager/lossy_means.h"
+#include "training/host/lossy_means.h"
 
 #include <algorithm>
 #include <cmath>
@@ -9,7 +9,7 @@
 #include "lossy/codec/elements.h"
 #include "methods/shared_state.h"
 #include "methods/warm_up.h"
-#include "mpi/averager/elements.h"
+#include "training/host/elements.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -53,13 +53,16 @@ std::vector<LossyTensor> tensors_of(const Layout& layout, std::span<const std::s
   return tensors;
 }
 
-LossyMeans::LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group)
+LossyMeans::LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group,
+                       training::Advice& advice)
     : layout_(&layout),
       group_(std::move(group)),
       parameters_(lossy_parameters(layout)),
       state_(spec.text, group_.node(), group_.node_count()),
-      loop_(state_, tensors_of(layout, parameters_), loop_options(spec, layout, parameters_)),
-      observer_(layout, parameters_, loop_) {
+      loop_(state_, tensors_of(layout, parameters_), loop_options(spec, layout, parameters_),
+            advice),
+      observer_(layout, parameters_, loop_),
+      has_state_(spec.has_state) {
   if (group_.coders.size() != parameters_.size()) {
     fail(ErrorKind::invalid_argument, "coders: {} given for {} tensors", group_.coders.size(),
          parameters_.size());
@@ -143,9 +146,9 @@ std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<st
 }
 
 std::uint32_t LossyMeans::findings() const {
-  const training::Findings own = loop_.findings();
-  return (own.has_incoming_spike ? kSpikeFlag : 0) | (overflows_ ? kOverflowFlag : 0) |
-         (own.confirms_scale ? kScaleFlag : 0);
+  const training::Vote own = loop_.vote(/*compares_runs=*/false);
+  return (own[training::kSpikeVote] == training::kIncomingSpike ? kSpikeFlag : 0) |
+         (overflows_ ? kOverflowFlag : 0) | (own[training::kConfirmingVote] != 0 ? kScaleFlag : 0);
 }
 
 void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor) {
@@ -153,11 +156,11 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, d
   Coded& coded = buckets_.at(index);
   const std::span<std::uint8_t> values = values_of(index, buffer);
   // Residuals of other steps must not be multiplied.
-  if (!loop_.has_state()) weigh_elements(factor, coded.dtype, values);
+  if (!has_state_) weigh_elements(factor, coded.dtype, values);
   // The bucket's own norms are rounded differently on the ranks that have coded a tensor.
   const std::size_t widening = element_size(coded.dtype) / element_size(bucket.dtype);
   training::Norms norms;
-  for (const std::size_t t : loop_.has_state() ? coded.tensors : training::Numbers()) {
+  for (const std::size_t t : has_state_ ? coded.tensors : training::Numbers()) {
     const std::size_t p = parameters_[t];
     const ByteSpan mean = values.subspan(widening * (layout_->offset(p) - bucket.offset),
                                          widening * layout_->bytes_of(p));
@@ -177,29 +180,29 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, d
 
 std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vector<bool>& is_used,
                                         std::span<std::uint8_t> buffer) {
-  training::Findings joined = loop_.findings();
-  joined.has_incoming_spike = (findings & kSpikeFlag) != 0;
-  joined.has_spike |= joined.has_incoming_spike;
-  joined.confirms_scale = (findings & kScaleFlag) != 0;
-  if (const std::string refusal = loop_.agree(joined); !refusal.empty()) {
-    fail_step();
+  // All ranks have the same means, so the other numbers of their votes are equal.
+  training::Vote vote = loop_.vote(/*compares_runs=*/false);
+  if ((findings & kSpikeFlag) != 0) vote[training::kSpikeVote] = training::kIncomingSpike;
+  vote[training::kConfirmingVote] = (findings & kScaleFlag) != 0 ? 1 : 0;
+  if (const std::string refusal = training::refusal_of(vote); !refusal.empty()) {
+    fail_step(vote);
     return Error(ErrorKind::invalid_argument, refusal);
   }
   overflows_ |= (findings & kOverflowFlag) != 0;
-  training::PassEnd end{.overflows = overflows_};
+  training::PassEnd end{.vote = std::move(vote), .overflows = overflows_};
   for (std::size_t t = 0; t < parameters_.size() && !overflows_; ++t)
     if (!is_used[parameters_[t]]) end.unused.push_back(t);
-  const training::Numbers inexact = loop_.end_pass(end);
+  loop_.end_pass(end);
   for (const auto& [index, coded] : buckets_) {
     const Bucket& bucket = layout_->buckets()[index];
     if (overflows_) fill_elements(NAN, bucket.dtype, bucket.part_of(buffer));
   }
-  observer_.end_pass(buffer, inexact, loss_scale_.value_or(1));
+  observer_.end_pass(buffer, loss_scale_.value_or(1));
   return std::nullopt;
 }
 
-void LossyMeans::fail_step() {
-  loop_.end_pass({.has_failed = true});
+void LossyMeans::fail_step(const training::Vote& vote) {
+  loop_.end_pass({.vote = vote, .has_failed = true});
   observer_.forget_gradients();
   for (auto& [index, coded] : buckets_)
     if (coded.bucket) coded.bucket->reset();
@@ -220,7 +223,7 @@ void LossyMeans::check_same_run(
   for (const std::size_t p : parameters_)
     hashes.push_back(lossy::hash_shared_state(state_, layout_->parameters()[p].name));
   const std::vector<std::uint64_t> shared = gather(hash64(bytes_of(hashes)));
-  const std::vector<std::uint64_t> traces = gather(loop_.history().trace);
+  const std::vector<std::uint64_t> traces = gather(loop_.save(nullptr)->history().trace);
   const exchange::Topology topology(group_.nodes, static_cast<unsigned>(group_.nodes.size()));
   std::map<unsigned, unsigned> first_at;
   for (unsigned rank = 0; rank < shared.size(); ++rank) {

@@ -1,4 +1,4 @@
-#include "mpi/averager/mirror.h"
+#include "training/host/mirror.h"
 
 #include <algorithm>
 

@@ -5,8 +5,8 @@
 
 #include <algorithm>
 
-#include "mpi/averager/mirror.h"
-#include "mpi/averager/weight_sample.h"
+#include "training/host/mirror.h"
+#include "training/host/weight_sample.h"
 
 namespace gradwire::mpi {
 
