@@ -35,7 +35,8 @@ class DataParallel {
   ///
   /// With several modules, names begin with "0.", "1." and so on. Tensors outside the modules are
   /// called "tensor0", "tensor1" and so on.
-  DataParallel(const std::vector<Part>& parts, MPI_Comm comm, std::string_view spec = "auto")
+  [[gnu::cold]] DataParallel(const std::vector<Part>& parts, MPI_Comm comm,
+                             std::string_view spec = "auto")
       : model_(parts),
         averager_(comm, spec, model_.describe()),
         replica_(model_, averager_),

@@ -17,7 +17,7 @@ class AccumulatorHooks {
   using Callback = std::function<void(bool)>;
 
   /// The weight must be a leaf that requires a gradient.
-  AccumulatorHooks(const at::Tensor& weight, Callback before, Callback after)
+  [[gnu::cold]] AccumulatorHooks(const at::Tensor& weight, Callback before, Callback after)
       : accumulator_(torch::autograd::impl::grad_accumulator(weight)),
         after_(accumulator_->add_post_hook(std::make_unique<After>(std::move(after)))),
         before_(add_before(std::move(before))) {}

@@ -95,7 +95,7 @@ class HostTensor {
     form_.insert(form_.end(), sizes.begin(), sizes.end());
   }
 
-  static torch::Tensor build(Bytes form, Bytes values, torch::Device device) {
+  [[gnu::cold]] static torch::Tensor build(Bytes form, Bytes values, torch::Device device) {
     constexpr const char* kDamaged = "a tensor's description is damaged";
     const auto read = [&](std::int64_t limit = INT64_MAX) {
       std::int64_t number = -1;

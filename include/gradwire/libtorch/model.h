@@ -13,26 +13,18 @@ namespace gradwire::mpi::detail {
 /// last. Tied weights appear once, under their first name.
 class Model {
  public:
-  explicit Model(const std::vector<Part>& parts) {
-    const auto modules = std::ranges::count_if(parts, [](const Part& part) {
-      return std::holds_alternative<torch::nn::Module*>(part.value) ||
-             std::holds_alternative<torch::jit::Module>(part.value);
-    });
+  [[gnu::cold]] explicit Model(const std::vector<Part>& parts) {
+    std::size_t modules = 0;
+    for (const Part& part : parts) modules += part.list ? 1 : 0;
     for (const Part& part : parts) {
-      const std::string prefix =
-          modules > 1 ? c10::str(modules_.size() + scripts_.size(), ".") : "";
-      if (const auto* module = std::get_if<torch::nn::Module*>(&part.value)) {
-        modules_.emplace_back(prefix, *module);
-        for (const auto& item : (*module)->named_parameters())
-          add(prefix + item.key(), item.value());
-      } else if (const auto* script = std::get_if<torch::jit::Module>(&part.value)) {
-        scripts_.emplace_back(prefix, *script);
-        for (const auto& item : script->named_parameters()) add(prefix + item.name, item.value);
-      } else if (const auto* tensor = std::get_if<torch::Tensor>(&part.value)) {
-        add("", *tensor);
-      } else if (auto* optimizer = std::get<torch::optim::Optimizer*>(part.value);
-                 std::ranges::count(optimizers_, optimizer) == 0) {
-        optimizers_.push_back(optimizer);
+      if (part.list) {
+        const std::string prefix = modules > 1 ? std::to_string(modules_.size()) + "." : "";
+        modules_.emplace_back(prefix, part);
+        for (const auto& [name, weight] : part.list(/*buffers=*/false)) add(prefix + name, weight);
+      } else if (part.optimizer == nullptr) {
+        add("", part.tensor);
+      } else if (std::ranges::count(optimizers_, part.optimizer) == 0) {
+        optimizers_.push_back(part.optimizer);
       }
     }
     for (const torch::optim::Optimizer* optimizer : optimizers_)
@@ -83,25 +75,21 @@ class Model {
   }
 
   /// Asks the modules for their buffers again, so they must still exist. Nothing else needs them.
-  void find_buffers() {
+  [[gnu::cold]] void find_buffers() {
     buffers_.clear();
-    for (const auto& [prefix, module] : modules_)
-      for (const auto& item : module->named_buffers())
-        buffers_.emplace_back(prefix + item.key(), item.value());
+    add_buffers(buffers_, /*of_scripts=*/false);
   }
 
   /// TorchScript code can replace a buffer by another tensor, so those are looked up each time.
   NamedTensors buffers() const {
     NamedTensors found = buffers_;
-    for (const auto& [prefix, script] : scripts_)
-      for (const auto& item : script.named_buffers())
-        found.emplace_back(prefix + item.name, item.value);
+    add_buffers(found, /*of_scripts=*/true);
     std::erase_if(found, [](const auto& item) { return !item.second.defined(); });
     return found;
   }
 
   /// The parameters come first. The other entries only make the ranks compare what they name.
-  std::vector<ParameterInfo> describe() const {
+  [[gnu::cold]] std::vector<ParameterInfo> describe() const {
     std::vector<ParameterInfo> infos;
     infos.reserve(parameters_.size());
     for (const Parameter& parameter : parameters_) infos.push_back(parameter.info());
@@ -148,7 +136,7 @@ class Model {
 
   /// Returns memory for the gradients, in which the ranks of a node can add them in place. Copies
   /// from a GPU need pinned memory instead.
-  torch::Tensor allocate_gradients(Averager& averager) const {
+  [[gnu::cold]] torch::Tensor allocate_gradients(Averager& averager) const {
     if (is_on_gpu()) return allocate(averager.bytes());
     const SharedBuffer<std::uint8_t> shared = averager.shared_buffer<std::uint8_t>();
     // The deleter owns the memory, because a `.grad()` may outlive the averager.
@@ -167,23 +155,29 @@ class Model {
       parameters_.emplace_back(std::move(name), weight);
   }
 
+  void add_buffers(NamedTensors& buffers, bool of_scripts) const {
+    for (const auto& [prefix, module] : modules_) {
+      if (module.is_script != of_scripts) continue;
+      for (const auto& [name, buffer] : module.list(/*buffers=*/true))
+        buffers.emplace_back(prefix + name, buffer);
+    }
+  }
+
   void name_bare_tensors() {
     std::set<std::string> taken;
     for (const Parameter& parameter : parameters_) taken.insert(parameter.name);
     std::size_t count = 0;
     for (Parameter& parameter : parameters_) {
       while (parameter.name.empty())
-        if (std::string name = c10::str("tensor", count++); !taken.contains(name))
+        if (std::string name = "tensor" + std::to_string(count++); !taken.contains(name))
           parameter.name = std::move(name);
     }
   }
 
   std::vector<Parameter> parameters_;
   std::map<const void*, std::size_t> numbers_;  ///< These index `parameters_` by their tensors.
-  // Each of these has the prefix of its names.
-  std::vector<std::pair<std::string, const torch::nn::Module*>> modules_;
-  std::vector<std::pair<std::string, torch::jit::Module>> scripts_;
-  NamedTensors buffers_;  ///< These are those of `modules_`.
+  std::vector<std::pair<std::string, Part>> modules_;  ///< Each has the prefix of its names.
+  NamedTensors buffers_;                               ///< These are not those of TorchScript.
   std::vector<torch::optim::Optimizer*> optimizers_;
 };
 

@@ -29,7 +29,8 @@ inline std::vector<torch::Tensor*> tensors_of(torch::optim::OptimizerParamState&
   return {};
 }
 
-inline std::vector<std::uint8_t> save_optimizer(const torch::optim::Optimizer& optimizer) {
+[[gnu::cold]] inline std::vector<std::uint8_t> save_optimizer(
+    const torch::optim::Optimizer& optimizer) {
   for (const auto& [weight, state] : optimizer.state()) {
     TORCH_CHECK(state != nullptr, type_of(optimizer),
                 " has lost a state, as torch::load does for a weight that is listed twice");
@@ -71,8 +72,8 @@ inline void load_once_per_weight(torch::optim::Optimizer& optimizer,
 }
 
 /// The state ends on the devices of this rank's weights, wherever it was saved.
-inline void load_optimizer(torch::optim::Optimizer& optimizer,
-                           std::span<const std::uint8_t> bytes) {
+[[gnu::cold]] inline void load_optimizer(torch::optim::Optimizer& optimizer,
+                                         std::span<const std::uint8_t> bytes) {
   std::vector<torch::Tensor> weights;
   for (const torch::optim::OptimizerParamGroup& group : optimizer.param_groups())
     std::ranges::copy_if(group.params(), std::back_inserter(weights), &torch::Tensor::defined);

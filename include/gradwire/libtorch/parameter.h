@@ -54,7 +54,7 @@ struct Parameter {
     std::vector<std::size_t> axes(sizes.size());
     std::iota(axes.begin(), axes.end(), 0);
     if (!weight.is_contiguous())
-      std::ranges::stable_sort(axes, std::greater(), [&](auto i) { return strides[i]; });
+      std::ranges::sort(axes, {}, [&](auto i) { return std::pair(-strides[i], i); });
     std::vector<std::uint64_t> shape(axes.size());
     std::ranges::transform(axes, shape.begin(), [&](auto i) { return sizes[i]; });
     const bool has_pairs = is_trained && c10::isComplexType(dtype);

@@ -2,12 +2,14 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
-#include <variant>
 
 #include <torch/csrc/jit/api/module.h>
 #include <torch/nn/module.h>
 #include <torch/optim/optimizer.h>
+
+#include "gradwire/libtorch/parameter.h"
 
 namespace gradwire::mpi {
 
@@ -15,16 +17,32 @@ namespace gradwire::mpi {
 /// treated like a frozen weight.
 struct Part {
   // NOLINTBEGIN(*-explicit-*): a braced list takes any of them
-  Part(torch::nn::Module& module) : value(&module) {}
+  Part(torch::nn::Module& module)
+      : list([&module](bool buffers) {
+          return (buffers ? module.named_buffers() : module.named_parameters()).pairs();
+        }) {}
   template <typename Module>
   Part(torch::nn::ModuleHolder<Module>& module) : Part(*module) {}
-  Part(const torch::jit::Module& module) : value(module) {}
-  Part(const torch::Tensor& tensor) : value(tensor) {}
-  Part(torch::optim::Optimizer& optimizer) : value(&optimizer) {}
+  Part(const torch::jit::Module& module)
+      : list([module](bool buffers) {
+          detail::NamedTensors found;
+          const auto add = [&](const auto& items) {
+            for (const auto& item : items) found.emplace_back(item.name, item.value);
+          };
+          buffers ? add(module.named_buffers()) : add(module.named_parameters());
+          return found;
+        }),
+        is_script(true) {}
+  Part(torch::Tensor own) : tensor(std::move(own)) {}
+  Part(torch::optim::Optimizer& own) : optimizer(&own) {}
   // NOLINTEND(*-explicit-*)
 
-  std::variant<torch::nn::Module*, torch::jit::Module, torch::Tensor, torch::optim::Optimizer*>
-      value;
+  /// Lists a module's buffers or parameters. This way only a program with TorchScript compiles
+  /// that.
+  std::function<detail::NamedTensors(bool buffers)> list;
+  bool is_script = false;
+  torch::Tensor tensor;
+  torch::optim::Optimizer* optimizer = nullptr;
 };
 
 /// How DataParallel::backward runs.

@@ -15,7 +15,7 @@ class Replica final : public Copies {
       : Copies(averager), model_(&model), averager_(&averager) {}
 
   /// Collective. Averages the weights, under a method that lets them drift.
-  void resync() {
+  [[gnu::cold]] void resync() {
     const torch::NoGradGuard no_grad;
     const torch::Tensor buffer = model_->allocate(averager_->bytes());
     const std::vector<Parameter>& parameters = model_->parameters();
@@ -30,7 +30,7 @@ class Replica final : public Copies {
   }
 
  private:
-  std::vector<Tensor> on_host(const Selection& selection) override {
+  [[gnu::cold]] std::vector<Tensor> on_host(const Selection& selection) override {
     std::vector<Tensor> tensors;
     const auto add = [&](const std::string& name, const torch::Tensor& tensor) {
       const auto own = std::make_shared<const HostTensor>(tensor);
@@ -62,7 +62,7 @@ class Replica final : public Copies {
     return dtype_of(weights.scalar_type());
   }
 
-  std::string describe_tensors() override {
+  [[gnu::cold]] std::string describe_tensors() override {
     std::string text;
     for (const Parameter& parameter : model_->parameters()) {
       text += c10::str(parameter.name, " of shape ", parameter.weight.sizes(), " in ",
@@ -72,7 +72,7 @@ class Replica final : public Copies {
     return text;
   }
 
-  std::vector<std::string> describe_optimizers() override {
+  [[gnu::cold]] std::vector<std::string> describe_optimizers() override {
     std::vector<std::string> texts;
     for (const torch::optim::Optimizer* optimizer : model_->optimizers()) {
       std::string& text = texts.emplace_back(type_of(*optimizer) + " with groups of");
@@ -85,7 +85,7 @@ class Replica final : public Copies {
 
   /// DDP never saves an optimizer, so one of the program's own may refuse that. It can go on unless
   /// it has a state that the others would visibly miss.
-  std::vector<std::uint8_t> save_optimizer_at(std::size_t k, bool may_skip) override {
+  [[gnu::cold]] std::vector<std::uint8_t> save_optimizer_at(std::size_t k, bool may_skip) override {
     const torch::optim::Optimizer& optimizer = *model_->optimizers()[k];
     try {
       return save_optimizer(optimizer);
@@ -99,7 +99,7 @@ class Replica final : public Copies {
     }
   }
 
-  void load_optimizer_at(std::size_t k, Bytes saved) override {
+  [[gnu::cold]] void load_optimizer_at(std::size_t k, Bytes saved) override {
     load_optimizer(*model_->optimizers()[k], saved);
   }
 
