@@ -7,7 +7,7 @@ Each ``BackwardPass`` then acts on them, on the communication thread.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -106,7 +106,7 @@ class LossyReducer:
         if self.is_ddp:
             self.passes.look_at_weights(parameters)
 
-    def needing_method(self, names: list[str]) -> list[str]:
+    def needing_method(self, names: Sequence[str]) -> list[str]:
         """Return those of these tensors that the next pass cannot leave uncompressed."""
         lossless = self.passes.numbers_of(filter(self.means.tensors.is_lossless, names))
         status = self.passes.loop.status(lossless, self.has_saved_momentum)
