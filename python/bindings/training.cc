@@ -83,6 +83,12 @@ std::pair<training::Accumulating, bool> begin_pass(Loop& loop, training::Maximum
   return {std::move(pass.accumulating), pass.loss_scale.has_value()};
 }
 
+/// A collective, after which a rank that `has_missed` events has had them.
+void catch_up(Loop& loop, const training::Maximum& maximum, bool has_missed, unsigned rank) {
+  const Bytes theirs = training::share_journal(loop.journal({}), has_missed, rank, maximum);
+  if (!theirs.empty()) loop.follow(theirs);
+}
+
 void end_pass(Loop& loop, const training::Vote& vote, bool has_failed, bool overflows,
               const Numbers& unused, const Numbers& partial, std::optional<double> keep,
               const std::optional<std::vector<LossyDelay>>& delays) {
@@ -191,6 +197,7 @@ void bind_loop(nb::module_& module) {
       .def("begin_pass", &begin_pass, "maximum"_a, "loss_scale"_a.none() = nb::none(),
            nb::kw_only(), "holds_shards"_a = false, "may_have_loaded"_a = false,
            "may_have_joined"_a = false, "has_joined"_a = false, "rank"_a = 0, copies)
+      .def("catch_up", &catch_up, "maximum"_a, "has_missed"_a, "rank"_a, copies)
       .def("begin_bucket", &Loop::begin_bucket, copies)
       .def("end_bucket",
            [](Loop& loop, const Numbers& tensors, const training::Norms& means,

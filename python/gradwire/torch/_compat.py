@@ -409,6 +409,10 @@ def may_have_joined_ranks(model: Any) -> bool:
     return ddp is not None and bool(ddp._join_config.enable)
 
 
+def join_hook_class() -> Any:
+    return torch.nn.parallel.distributed._DDPJoinHook
+
+
 def _replicate_state(model: Any) -> Any:
     module = sys.modules.get("torch.distributed._composable.replicate")
     # replicate.state() would add an attribute to a model that has none, which breaks pickling.

@@ -381,6 +381,48 @@ def test_a_rank_that_has_joined_learns_what_the_others_do_with_the_means():
     assert one == other
 
 
+def weights_after_a_skip_ends_a_join(rank, spec, clears, resumes):
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(64, 64))
+    optimizer = SGD(model.parameters(), 0.01, 0.9)
+    state = attach(model, spec, optimizer=optimizer)
+    torch.manual_seed(1 + rank)
+
+    def train(sizes):
+        for size in sizes:
+            optimizer.zero_grad()
+            (size * model(torch.randn(8, 64)).square().mean()).backward()
+            if size == 1:
+                optimizer.step()
+
+    with model.join():
+        train([1, 1, 1, 1, 1, 1e6][: (3, 6)[rank]])
+        if clears:
+            optimizer.zero_grad()
+    if resumes:
+        saved = state.state_dict()
+        state.close()
+        state = attach(model, spec, optimizer=optimizer)
+        state.load_state_dict(saved)
+    train([1] * 4)
+    state.close()
+    return bits(model)
+
+
+def check_saving_after_join(rank, world):
+    runs = itertools.product(["topk", "dgc(start=20)", "dgc", "powersgd"], [False, True])
+    return [
+        run
+        for run in runs
+        if weights_after_a_skip_ends_a_join(rank, *run, resumes=True)
+        != weights_after_a_skip_ends_a_join(rank, *run, resumes=False)
+    ]
+
+
+def test_a_checkpoint_after_a_join_leaves_out_its_skipped_last_batch():
+    assert successes(run_ranks(check_saving_after_join, 2)) == [[], []]
+
+
 def check_unusual_gradients(rank, world):
     for module, x in [
         (torch.nn.Embedding(50, 40, sparse=True), torch.tensor([rank, 7])),

@@ -55,13 +55,14 @@ class BackwardPass:
         if may_have_loaded and not lossy.has_copies and self._means.shared.repair(self._maximum):
             self._means.warn(shared_state.REPAIRED)
         may_have_joined = _compat.may_have_joined_ranks(lossy.model and lossy.model())
+        lossy.has_followed = may_have_joined and not watch.used
         numbered, self._may_overflow = self._loop.begin_pass(
             self._maximum,
             lossy.scale.divisor,
             holds_shards=lossy.holds_shards,
             may_have_loaded=may_have_loaded,
             may_have_joined=may_have_joined,
-            has_joined=may_have_joined and not watch.used,
+            has_joined=lossy.has_followed,
             rank=self._means.rank,
         )
         self._accumulating = {self._passes.names[t]: own for t, own in numbered.items()}

@@ -10,6 +10,8 @@ import functools
 import logging
 import sys
 import traceback
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -26,6 +28,9 @@ from gradwire.torch._loop import events
 
 _logger = logging.getLogger("gradwire.torch")
 _installed: list[contextlib.ExitStack] = []
+_after_join: weakref.WeakKeyDictionary[Any, weakref.WeakMethod[Callable[[], None]]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 def subscribe(observer: events.Observer) -> None:
@@ -40,6 +45,26 @@ def unsubscribe(observer: events.Observer) -> None:
     events.unbound.discard(observer)
     if _installed and not list(events.unbound):
         _installed.pop().close()
+
+
+def at_end_of_join(model: Any, method: Callable[[], None]) -> None:
+    """Call a bound method whenever all ranks leave this model's ``join``, which has no hooks."""
+    _wrap_join()
+    _after_join[model] = weakref.WeakMethod(method)
+
+
+@functools.cache
+def _wrap_join() -> None:
+    hook_class = _compat.join_hook_class()
+    original = hook_class.post_hook
+
+    @functools.wraps(original)
+    def post_hook(self: Any, is_last_joiner: bool) -> None:
+        if (reference := _after_join.get(self.ddp)) and (method := reference()):
+            method()
+        original(self, is_last_joiner)
+
+    hook_class.post_hook = post_hook
 
 
 def stepping_scaler(optimizer: Optimizer) -> Any:

@@ -7,7 +7,7 @@ Each ``BackwardPass`` then acts on them, on the communication thread.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -52,6 +52,7 @@ class LossyReducer:
         #: All ranks have made this object together, and its first pass is yet to come.
         self.is_starting = False
         self.has_overflowed = False  #: in the last pass
+        self.has_followed = False  #: This rank had no data for that pass, under DDP's ``join``.
         self.holds_shards = False  #: Each rank's gradients are another part of the means.
 
     def follow_ddp(self, model: Any) -> None:
@@ -105,6 +106,11 @@ class LossyReducer:
         self.passes.after_pass(parameters, self.scale.divisor)
         if self.is_ddp:
             self.passes.look_at_weights(parameters)
+
+    def end_join(self, maximum: Callable[[Sequence[int]], list[int]]) -> None:
+        """Show ranks without data what became of the last pass, for their checkpoints."""
+        self.look_before_pass()
+        self.passes.loop.catch_up(maximum, self.has_followed, self.means.rank)
 
     def needing_method(self, names: Sequence[str]) -> list[str]:
         """Return those of these tensors that the next pass cannot leave uncompressed."""

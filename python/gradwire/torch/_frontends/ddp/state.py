@@ -17,6 +17,7 @@ from gradwire.torch._config.ddp import PYTHON_REDUCER, skips_buckets
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.ddp.averaging import Averaging, StepScale
 from gradwire.torch._frontends.ddp.layouts import Layouts
+from gradwire.torch._loop import discovery
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._session.lossy_controls import LossyControls
 from gradwire.torch._session.session import Session
@@ -118,11 +119,18 @@ class HookState(Reporting, LossyControls):
         for handle in self._handles:
             handle.remove()
 
+    def _end_join(self) -> None:
+        if self._lossy is not None and not self._is_closed and self.error is None:
+            self._lossy.end_join(self._session.maximum)
+
     # --- for DDP, on the thread of the backward pass ----------------------------------------------
 
     def reduce(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Take a bucket over; returns the future of its mean, which lies in the bucket's memory."""
         session = self._session
+        model = self._lossy and self._lossy.model and self._lossy.model()
+        if _compat.may_have_joined_ranks(model):
+            discovery.at_end_of_join(_compat.ddp_of(model), self._end_join)
         try:
             self._check_order(bucket)
             layout = self._layouts.of(bucket)
