@@ -96,8 +96,9 @@ class CheckedOutcome:
         self._loop.describe(_core.Fact.watched, [])
         self._loop.describe(_core.Fact.replicated, self._tensors)
         normalizes = not isinstance(optimizer, torch.optim.SGD)
-        described = _core.Optimizer(_core.OptimizerKind.unfamiliar, "", 0, False, False, normalizes)
-        self._loop.describe(_core.Fact.stepped_by, self._tensors, described)
+        self._optimizer = _core.Optimizer(
+            _core.OptimizerKind.unfamiliar, "", 0, False, False, normalizes
+        )
         self._norms: list[tuple[int, float]] = []
 
     @property
@@ -113,6 +114,7 @@ class CheckedOutcome:
         self._loop.end_pass([], False, False, [], [], None, None)
 
     def end_step(self, clipping_factor: float) -> None:
+        self._loop.describe(_core.Fact.stepped_by, self._tensors, self._optimizer)
         applied = [(t, clipping_factor * norm) for t, norm in self._norms]
         self._loop.before_step(self._tensors, [], SimpleNamespace(norms=lambda _: applied.copy))
         self._loop.after_step()
