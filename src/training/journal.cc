@@ -120,7 +120,7 @@ Journal Journal::parse(ByteSpan bytes, std::size_t tensors) {
 }
 
 Bytes share_journal(const Bytes& own, bool has_missed, unsigned rank, const Maximum& maximum) {
-  constexpr std::int64_t kSizes = std::int64_t{1} << 32U;
+  constexpr std::int64_t kSizes = std::int64_t{UINT32_MAX} + 1;
   const std::int64_t priority = (has_missed ? INT32_MAX / 2 : INT32_MAX) - std::int64_t{rank};
   const std::int64_t offer = own.empty() ? 0 : priority * kSizes + std::ssize(own);
   const std::vector<std::int64_t> offers = maximum({offer, has_missed ? 1 : 0});
