@@ -22,8 +22,8 @@ class Copies {
   struct Selection {
     bool has_buffers = true;
     /// By default it has all.
-    std::optional<std::span<const std::size_t>> weights =
-        {};  // NOLINT(readability-redundant-member-init)
+    // NOLINTNEXTLINE(readability-redundant-member-init): designated initializers may omit it
+    std::optional<std::span<const std::size_t>> weights = {};
   };
 
   /// The averager must outlive it.
