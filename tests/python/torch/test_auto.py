@@ -17,7 +17,7 @@ from gradwire.torch import attach, stats  # noqa: E402
 from gradwire.torch._comm.link import Link  # noqa: E402
 from gradwire.torch._config.spec import parse_spec  # noqa: E402
 from gradwire.torch._session import joining  # noqa: E402
-from gradwire.torch._session.routes import host  # noqa: E402
+from gradwire.torch._session import step as session_step  # noqa: E402
 from ranks import run_ranks, successes  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
@@ -193,8 +193,8 @@ def test_it_advises_against_compression_only_if_no_group_of_the_model_gains() ->
 def check_link_inside_nodes(rank: int, world: int) -> None:
     """The second of the later measurements finds the link fast. The probes are really sent."""
     joining.measure_link = lambda *_: Link(1e8, level_0_s=1e-9, level_2_s=1e-8)
-    verdicts, measure = [True, False], host.is_still_slow
-    host.is_still_slow = lambda *given: (measure(*given), verdicts.pop(0))[1]
+    verdicts, measure = [True, False], session_step.is_still_slow
+    session_step.is_still_slow = lambda *given: (measure(*given), verdicts.pop(0))[1]
     model, state = hybrid_model("lossless")
     found, gathered = set(), [0]
     for _ in range(18):

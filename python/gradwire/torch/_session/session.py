@@ -32,6 +32,7 @@ from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
 from gradwire.torch._session.routes.plain import PlainRoute
 from gradwire.torch._session.state_dict import saved_stats
+from gradwire.torch._session.step import Step
 from gradwire.torch._session.supervisor import Result, Supervisor
 from gradwire.torch._session.transfer import (
     Average,
@@ -61,7 +62,8 @@ class _Connected:
         self.peers = peers
         self.supervisor = Supervisor(context, peers, recovers=recovers)
         self.agreements = Agreements(context, self.supervisor)
-        self.host = HostRoute(context, self.supervisor, self.agreements)
+        self.step = Step(context, self.supervisor)
+        self.host = HostRoute(context, self.supervisor, self.agreements, self.step)
         self.shares: NodeSharesRoute | None = None
         if uses_device and peers.nodes.is_even and not peers.nodes.is_flat:
             self.shares = NodeSharesRoute(context, self.supervisor, self.host)
@@ -145,7 +147,7 @@ class Session:
     def code_only_if_slow(self) -> None:
         """Send values uncoded unless the link is slow. Call it before the first transfer."""
         if self._connected is not None and not self.options.spec.is_auto:
-            self._connected.host.code_only_if_slow()
+            self._connected.step.code_only_if_slow()
 
     def share_notice(self, notice: NoGainNotice) -> None:
         """Let "auto" advise against compression only if it gains in none of a model's groups."""
@@ -277,7 +279,7 @@ class Session:
     @property
     def overflows(self) -> bool:
         """Tell whether this rank's lossy transfers have overflowed, once all of them have ended."""
-        return self._connected is not None and self._connected.host.overflows
+        return self._connected is not None and self._connected.step.overflows
 
     def end_step(self, done: Done | None = None, *, overflows: bool = False) -> StepEnd:
         """Begin to end the step, behind all of its transfers.
@@ -295,7 +297,7 @@ class Session:
         if (own := self._connected) is None:
             self._plain.once_idle(count)
             return end
-        begin = own.host.end_step(end)
+        begin = own.step.end(end)
         with own.supervisor.opening(end) as is_open:
             if is_open:
                 self._plain.once_idle(begin)
@@ -413,7 +415,7 @@ class Session:
         own.supervisor.close()  # This comes first, so that no share of an aborted sum is sent.
         if own.shares is not None:
             own.shares.node.close(has_failed=is_cut_short)
-        own.host.close()
+        own.step.close()
         if self._context.lossy is not None:
             self._context.lossy.close()
 

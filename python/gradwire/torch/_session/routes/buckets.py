@@ -53,6 +53,9 @@ class Buckets:
         self._is_coded = False
         self._buckets = {key: b for key, b in self._buckets.items() if key[1] is None}
 
+    def close(self) -> None:
+        self._numbers, self._buckets = {}, {}
+
     def reset(self) -> None:
         for bucket in self._buckets.values():
             bucket.reset()

@@ -1,8 +1,8 @@
 """Compressed exchanges on the communication thread, over gradwire's own connections.
 
 ``start`` runs on the caller's thread. The transfer then passes ``_prepare``, ``_exchange``,
-``_send`` and ``_deliver`` on the communication thread, and ``_end_step`` sets the outcome. A lossy
-all-reduce on a device shares only ``_send``; ``streaming.py`` has the rest of its path.
+``_send`` and ``_deliver`` on the communication thread. A lossy all-reduce on a device shares only
+``_send``; ``streaming.py`` has the rest of its path.
 """
 
 from __future__ import annotations
@@ -19,28 +19,16 @@ from gradwire import _core
 from gradwire.errors import GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._comm.failures import kind_of
-from gradwire.torch._comm.link import is_still_slow
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout, is_exchanged
-from gradwire.torch._loop.backward import BackwardPass
 from gradwire.torch._lossy.bucketing import PendingMean
 from gradwire.torch._session.agreements import Agreements
 from gradwire.torch._session.context import Context
-from gradwire.torch._session.routes.buckets import Buckets
 from gradwire.torch._session.routes.plain import count_all_reduce, size_of
 from gradwire.torch._session.routes.streaming import StreamedMean
+from gradwire.torch._session.step import Step
 from gradwire.torch._session.supervisor import Job, Supervisor
-from gradwire.torch._session.transfer import (
-    Average,
-    Operands,
-    Outcome,
-    Scale,
-    Stage,
-    StepEnd,
-    Transfer,
-)
+from gradwire.torch._session.transfer import Average, Operands, Scale, Stage, Transfer
 from gradwire.torch._stats import with_half_the_original
-
-_LINK_CHECK_FACTOR = 4  # A link that seems slow is measured again after 4, 16, 64, ... steps.
 
 
 @dataclass
@@ -55,30 +43,18 @@ class _Buffers:
 
 
 class HostRoute:
-    def __init__(self, context: Context, supervisor: Supervisor, agreements: Agreements) -> None:
+    def __init__(
+        self, context: Context, supervisor: Supervisor, agreements: Agreements, step: Step
+    ) -> None:
         self._context, self._supervisor, self._agreements = context, supervisor, agreements
         self._peers, self._engine = supervisor.peers, supervisor.engine
-        self.buckets = Buckets(context.options, self._peers)
+        self._step, self.buckets = step, step.buckets
         self._running: set[Layout] = set()
-        self._has_exchanged = self._has_lossy = False  # in this step
-        self._backward: BackwardPass | None = None
-        self._codes_only_if_slow = False
-        self._next_link_check = _LINK_CHECK_FACTOR
 
     # --- on the caller's thread -------------------------------------------------------------------
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         return True
-
-    @property
-    def overflows(self) -> bool:
-        """Read it only while no transfer is in flight, when the communication thread rests."""
-        return self._backward is not None and self._backward.overflows
-
-    def code_only_if_slow(self) -> None:
-        self._codes_only_if_slow = self._context.relies_on_slow_link = True
-        if not self._context.is_link_slow:
-            self.buckets.stop_coding()
 
     def _streams(self, layout: Layout, source: torch.Tensor) -> bool:
         lossy = self._context.lossy
@@ -91,18 +67,13 @@ class HostRoute:
         return layout.is_split or (_compat.has_streams(source) and not is_by_node)
 
     def start(self, transfer: Transfer, operands: Operands) -> None:
-        layout, lossy, supervisor = transfer.layout, self._context.lossy, self._supervisor
-        self._has_exchanged = True
-        if layout.names and lossy is not None and not self._has_lossy:
-            self._has_lossy = True
-            # The scale is copied after the last step's norms, so its event covers both.
-            arrived = lossy.scale.read_scaler() or lossy.passes.last_copy
-            supervisor.submit(transfer, self._begin_lossy_pass, arrived)
+        layout, supervisor, step = transfer.layout, self._supervisor, self._step
+        step.note_exchange(transfer)
         self._agreements.queue(layout)
         copied, source = None, operands.source
         if not callable(source) and self._streams(layout, source):
             transfer.is_scattered = operands.shards is not None
-            StreamedMean(self._context, supervisor, transfer, operands, self._lossy_pass).start(
+            StreamedMean(self._context, supervisor, transfer, operands, step.lossy_pass).start(
                 source,
                 partial(self._begin_stream, transfer, operands.average),
                 partial(self._send_bucket, transfer, layout, source.nbytes),
@@ -132,24 +103,6 @@ class HostRoute:
 
         self._supervisor.submit(transfer, run, copied)
 
-    def end_step(self, end: StepEnd) -> Job:
-        """Close the step to further transfers, and return the function that begins to end it."""
-        job = partial(self._end_step, end, has_exchanged := self._has_exchanged)
-        self._has_exchanged = self._has_lossy = False
-
-        def begin() -> None:
-            tuner = self._context.tuner
-            # A step that is measured ends when the device has run its collectives.
-            last = tuner.spans.last if tuner.is_measuring else None
-            for copied in (copies := self._context.plain_means.copies()):
-                self._supervisor.submit(end, lambda: None, copied)  # Later jobs queue behind it.
-            if has_exchanged or tuner.decides or last is not None or copies:
-                self._supervisor.submit(end, job, last)
-            else:  # It needs no collective, and so no other thread.
-                self._supervisor.attempt(end, job)
-
-        return begin
-
     def forget(self, layout: Layout) -> None:
         def job() -> None:
             with contextlib.suppress(Exception):  # It has failed the exchanges already.
@@ -158,22 +111,7 @@ class HostRoute:
 
         self._supervisor.staging.submit(job)
 
-    def close(self) -> None:
-        self.buckets = Buckets(self._context.options, self._peers)
-        self._backward = None
-
     # --- on the communication thread --------------------------------------------------------------
-
-    def _begin_lossy_pass(self) -> None:
-        self._backward = None
-        self._lossy_pass().begin()
-
-    def _lossy_pass(self) -> BackwardPass:
-        """Return this step's pass. It is made here, because a step may have no lossy bucket."""
-        if self._backward is None:
-            assert self._context.lossy is not None
-            self._backward = BackwardPass(self._context.lossy, self._engine.maximum)
-        return self._backward
 
     def _begin(self, transfer: Transfer, average: Average) -> Scale | None:
         self._peers.last_progress = time.monotonic()
@@ -206,7 +144,7 @@ class HostRoute:
         deliver = partial(self._deliver, transfer, buffers)
         if layout.names and context.lossy is not None:
             exchange = partial(self._exchange, transfer, buffers)
-            self._lossy_pass().reduce(PendingMean(layout, wire, deliver), exchange)
+            self._step.lossy_pass().reduce(PendingMean(layout, wire, deliver), exchange)
         elif context.tuner.spec.method and is_exchanged(wire):
             self._exchange(transfer, buffers, layout, wire, deliver)
         else:
@@ -299,7 +237,7 @@ class HostRoute:
             counted, phases = exchange.stats(), 2 if layout.operation == ALL_REDUCE else 1
             if layout.replaces_reduce_scatter:
                 counted, phases = with_half_the_original(counted), 1
-            backward = self._backward if layout.names else None
+            backward = self._step.backward if layout.names else None
             if backward is not None and backward.widens(layout):
                 counted = with_half_the_original(counted)
             ring_bytes = nodes.ring_bytes(size, phases)
@@ -353,60 +291,3 @@ class HostRoute:
         )
         length = len(values) // count
         return slice(index * length, (index + 1) * length)
-
-    def _check_link(self) -> None:
-        """Stop compressing what was compressed only because busy cores made the link seem slow."""
-        context = self._context
-        matters = context.relies_on_slow_link and context.is_link_slow
-        if not matters or context.step < self._next_link_check:
-            return
-        self._next_link_check = _LINK_CHECK_FACTOR * context.step
-        context.is_link_slow = is_still_slow(self._peers, context.options.link)
-        self._peers.take_wait_s()
-        if self._codes_only_if_slow and not context.is_link_slow:
-            self.buckets.stop_coding()
-
-    def _end_step(self, end: StepEnd, has_exchanged: bool) -> None:
-        """Combine the ranks' status, and end the step with the outcome that follows from it.
-
-        Error feedback is committed on success, and taken back after an overflow or a failure.
-        """
-        context, failures = self._context, self._supervisor.failures
-        tuner, lossy = context.tuner, context.lossy
-        end.stage = Stage.EXCHANGING
-        for came, seconds in tuner.spans.take():
-            tuner.note_bucket(came, seconds)
-        if (refusal := context.plain_means.take_error(end.where)) is not None:
-            failures.note(refusal, publish=False)
-        numbers, status = tuner.numbers(), 0
-        backward = None if lossy is None else self._lossy_pass()
-        if backward is not None:
-            backward.overflows |= end.overflows_elsewhere
-            backward.flush()
-        if has_exchanged or numbers:
-            self._engine.drain()
-            vote = [] if backward is None else backward.vote()
-            status, *joined = self._engine.maximum([failures.status(), *vote, *numbers])
-            failures.take_status(status, end.where)
-            if backward is not None and failures.error is None:
-                failures.error = backward.take_votes(joined[: len(vote)])
-            numbers, end.is_barrier = joined[len(vote) :], True
-        has_failed = bool(status) or failures.error is not None
-        self._backward = None
-        if backward is not None and (size := backward.end(has_failed=has_failed)):
-            context.counters.add_plain(size, self._peers.take_wait_s())
-            context.count_ring(ALL_REDUCE, size, plain_size=0)
-        if lossy is not None and lossy.outcome is not None:
-            context.counters.note_outcome(lossy.outcome)
-        if tuner.end_step(numbers, has_failed):
-            self.buckets.keep_only(tuner.spec)
-        context.count_step()
-        if has_exchanged and not has_failed:
-            self._check_link()
-        if has_failed:
-            end.outcome = Outcome.FAILED
-            self._supervisor.fail_step()
-        else:
-            has_overflowed = backward is not None and backward.overflows
-            end.outcome = Outcome.OVERFLOWED if has_overflowed else Outcome.APPLIED
-            self._supervisor.finish(end)
