@@ -1,9 +1,10 @@
 // A training loop on GradientAverager, whose checkpoints training.py records and resumes:
 //
-//   averager_run FOLDER SPEC sgd|momentum|adam FIRST_STEP END_STEP states|checkpoint
+//   averager_run FOLDER SPEC sgd|momentum|adam FIRST_STEP END_STEP states|checkpoint|named
 //
-// It loads FOLDER unless it starts at step 0, and saves there at the end: either files with each
-// rank's state, or a checkpoint folder. Recordings depend on its model, gradients and optimizers.
+// It loads FOLDER unless it starts at step 0, and saves there at the end: files with each rank's
+// state, a checkpoint folder, or one of two named averagers. Recordings depend on its model,
+// gradients and optimizers.
 #include <cmath>
 #include <cstring>
 #include <filesystem>
@@ -96,58 +97,119 @@ void load_states(const std::string& folder, Model& model, mpi::GradientAverager&
   averager.load(read<std::uint8_t>(path + ".state"));
 }
 
-void save_checkpoint(const std::string& folder, const Model& model,
-                     mpi::GradientAverager& averager) {
+std::vector<std::uint8_t> pack(const Model& model) {
   std::vector<std::uint8_t> bytes(3 * kBytes);
   std::memcpy(bytes.data(), model.weights.data(), kBytes);
   std::memcpy(&bytes[kBytes], model.velocity.data(), kBytes);
   std::memcpy(&bytes[2 * kBytes], model.squares.data(), kBytes);
-  averager.save_checkpoint(folder + "/checkpoint", bytes);
+  return bytes;
+}
+
+Model unpack(const std::vector<std::uint8_t>& bytes) {
+  if (bytes.size() != 3 * kBytes) throw std::runtime_error("the checkpoint lacks a model");
+  Model model;
+  std::memcpy(model.weights.data(), bytes.data(), kBytes);
+  std::memcpy(model.velocity.data(), &bytes[kBytes], kBytes);
+  std::memcpy(model.squares.data(), &bytes[2 * kBytes], kBytes);
+  return model;
+}
+
+void save_checkpoint(const std::string& folder, const Model& model,
+                     mpi::GradientAverager& averager) {
+  averager.save_checkpoint(folder + "/checkpoint", pack(model));
   if (own_rank() == 0) write(folder + "/checkpoint.weights", model.weights);
 }
 
 void load_checkpoint(const std::string& folder, Model& model, mpi::GradientAverager& averager) {
   const auto bytes = averager.load_checkpoint(folder + "/checkpoint");
-  if (!bytes || bytes->size() != 3 * kBytes) throw std::runtime_error("no model in " + folder);
-  std::memcpy(model.weights.data(), bytes->data(), kBytes);
-  std::memcpy(model.velocity.data(), &(*bytes)[kBytes], kBytes);
-  std::memcpy(model.squares.data(), &(*bytes)[2 * kBytes], kBytes);
+  if (!bytes) throw std::runtime_error("no checkpoint in " + folder);
+  model = unpack(*bytes);
 }
 
-void train(const std::string& folder, const std::string& spec, const std::string& optimizer,
-           int first, int end, bool has_checkpoint) {
-  const int rank = own_rank();
-  const std::vector<mpi::ParameterInfo> parameters = {
+std::vector<mpi::ParameterInfo> list_parameters() {
+  return {
       {.name = "first.weight", .shape = {kWidth, kWidth}},
       {.name = "first.bias", .shape = {kWidth}},
       {.name = "second.weight", .shape = {16, kWidth}},
   };
-  mpi::GradientAverager averager(MPI_COMM_WORLD, spec, parameters);
-  if (optimizer == "adam") {
+}
+
+struct Job {
+  std::string folder;
+  std::string spec;
+  std::string optimizer;
+  int first = 0;
+  int end = 0;
+};
+
+mpi::GradientAverager make_averager(const Job& job) {
+  mpi::GradientAverager averager(MPI_COMM_WORLD, job.spec, list_parameters());
+  if (job.optimizer == "adam") {
     averager.set_optimizer(mpi::AdamSettings{});
   } else {
-    averager.set_optimizer(mpi::SgdSettings{.momentum = optimizer == "momentum" ? 0.9 : 0});
+    averager.set_optimizer(mpi::SgdSettings{.momentum = job.optimizer == "momentum" ? 0.9 : 0});
   }
+  return averager;
+}
 
-  Model model;
-  if (first > 0) (has_checkpoint ? load_checkpoint : load_states)(folder, model, averager);
-  for (int step = first; step < end; ++step) {
-    Values mean = noise(10 * step + rank);
-    averager.average(mean);
-    for (std::size_t p = 0; p < parameters.size(); ++p) {
-      const std::size_t begin = averager.offset(p) / sizeof(float);
-      std::size_t size = 1;
-      for (const std::uint64_t length : parameters[p].shape) size *= length;
-      if (optimizer == "adam") {
-        const mpi::AdamSettings adam = averager.adam(p);
-        for (std::size_t i = begin; i < begin + size; ++i) model.apply(adam, i, mean[i], step);
-      } else {
-        const mpi::SgdSettings sgd = averager.sgd(p);
-        for (std::size_t i = begin; i < begin + size; ++i) model.apply(sgd, i, mean[i]);
-      }
+void take_step(const Job& job, int step, Values mean, Model& model,
+               mpi::GradientAverager& averager) {
+  const std::vector<mpi::ParameterInfo> parameters = list_parameters();
+  averager.average(mean);
+  for (std::size_t p = 0; p < parameters.size(); ++p) {
+    const std::size_t begin = averager.offset(p) / sizeof(float);
+    std::size_t size = 1;
+    for (const std::uint64_t length : parameters[p].shape) size *= length;
+    if (job.optimizer == "adam") {
+      const mpi::AdamSettings adam = averager.adam(p);
+      for (std::size_t i = begin; i < begin + size; ++i) model.apply(adam, i, mean[i], step);
+    } else {
+      const mpi::SgdSettings sgd = averager.sgd(p);
+      for (std::size_t i = begin; i < begin + size; ++i) model.apply(sgd, i, mean[i]);
     }
   }
-  (has_checkpoint ? save_checkpoint : save_states)(folder, model, averager);
+}
+
+void train(const Job& job, bool has_checkpoint) {
+  mpi::GradientAverager averager = make_averager(job);
+  Model model;
+  if (job.first > 0) (has_checkpoint ? load_checkpoint : load_states)(job.folder, model, averager);
+  for (int step = job.first; step < job.end; ++step)
+    take_step(job, step, noise(10 * step + own_rank()), model, averager);
+  (has_checkpoint ? save_checkpoint : save_states)(job.folder, model, averager);
+}
+
+/// Two models share the checkpoint, and a RankState chooses their gradients.
+void train_named(const Job& job) {
+  mpi::GradientAverager generators = make_averager(job);
+  mpi::GradientAverager critics = make_averager(job);
+  int next_sample = own_rank();
+  critics.add_rank_state({
+      .name = "position",
+      .save = [&] { return std::to_string(next_sample); },
+      .load = [&](const std::string& text) { next_sample = std::stoi(text); },
+  });
+  std::vector<std::uint8_t> of_generator = pack({});
+  std::vector<std::uint8_t> of_critic = pack({});
+  const std::vector<mpi::NamedAverager> both = {
+      {.name = "generator", .averager = &generators, .model = &of_generator},
+      {.name = "critic", .averager = &critics, .model = &of_critic},
+  };
+  if (mpi::load_checkpoint(job.folder + "/checkpoint", both) != (job.first > 0))
+    throw std::runtime_error("the first step does not fit " + job.folder);
+
+  Model generator = unpack(of_generator);
+  Model critic = unpack(of_critic);
+  for (int step = job.first; step < job.end; ++step) {
+    take_step(job, step, noise(next_sample += 10), generator, generators);
+    take_step(job, step, noise(next_sample += 10), critic, critics);
+  }
+  of_generator = pack(generator);
+  of_critic = pack(critic);
+  mpi::save_checkpoint(job.folder + "/checkpoint", both);
+  if (own_rank() != 0) return;
+  write(job.folder + "/generator.weights", generator.weights);
+  write(job.folder + "/critic.weights", critic.weights);
 }
 
 }  // namespace
@@ -156,8 +218,14 @@ int main(int argc, char** argv) {
   MPI_Init(&argc, &argv);
   try {
     const std::vector<std::string> words(argv, std::next(argv, argc));
-    train(words.at(1), words.at(2), words.at(3), std::stoi(words.at(4)), std::stoi(words.at(5)),
-          words.at(6) == "checkpoint");
+    const Job job{
+        .folder = words.at(1),
+        .spec = words.at(2),
+        .optimizer = words.at(3),
+        .first = std::stoi(words.at(4)),
+        .end = std::stoi(words.at(5)),
+    };
+    words.at(6) == "named" ? train_named(job) : train(job, words.at(6) == "checkpoint");
   } catch (const std::exception& error) {
     std::cerr << error.what() << '\n';
     MPI_Abort(MPI_COMM_WORLD, 1);

@@ -28,6 +28,7 @@ def write_files():
     write_fp8_gennorm()
     gradwire.save(states.normalized(), "normalized.gw")
     write_update()
+    write_private_store()
 
 
 def write_versions():
@@ -209,3 +210,12 @@ def write_update():
     assert state.startswith(b"GWU1")
     Path("update.state").write_bytes(state)
     Path("update.gw").write_bytes(states.update(1, state)[0])
+
+
+def write_private_store():
+    """Write a store that begins private, and so notes its first readers."""
+    source = Path("private.safetensors")
+    source.write_bytes(cli_testing.model(states.small(1)))
+    source.chmod(0o600)
+    run("delta", "--chain=private-store", "--version=1", source, warns="private")
+    assert Path("private-store/.gradwire-readers").read_text().split() == ["owner"]

@@ -19,6 +19,8 @@ import libtorch_program
 import numpy as np
 from compatibility import training
 
+LIBTORCH_UNITS = ("data_parallel_test", "programs_test", "checkpoint_test")
+
 
 def write_run(train: Callable[..., None], folder: Path, run: training.Run) -> None:
     folder.mkdir(parents=True)
@@ -37,7 +39,7 @@ def main(release: Path, output: Path) -> None:
         folder = Path(temporary)
         averager, libtorch = (
             training.build_averager(folder),
-            libtorch_program.build(folder / "tests"),
+            libtorch_program.build(folder / "tests", names=LIBTORCH_UNITS),
         )
         for kind, runs, train in [
             ("attach", training.ATTACH, training.train_attached),

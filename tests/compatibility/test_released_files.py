@@ -277,3 +277,20 @@ def test_the_state_of_a_federated_client_gives_the_next_update(files):
     frame, _ = states.update(1, (files / "update.state").read_bytes())
     expected = gradwire.decompress((files / "update.gw").read_bytes())
     assert gradwire.decompress(frame).tobytes() == expected.tobytes()
+
+
+@since("0.19.0")
+def test_a_private_store_that_its_owner_has_opened_takes_private_sources(files):
+    store, source, out = (
+        files / "private-store",
+        files / "new.safetensors",
+        files / "out.safetensors",
+    )
+    for path in (store, *store.rglob("*")):
+        path.chmod(0o755 if path.is_dir() else 0o644)
+    source.write_bytes(model(states.small(2)))
+    source.chmod(0o600)
+    run("delta", f"--chain={store}", "--version=2", source)
+    for number in (1, 2):
+        run("checkout", "-f", store, number, "-o", out)
+        assert bits(load_file(out)) == bits(states.small(number))

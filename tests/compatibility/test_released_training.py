@@ -5,10 +5,12 @@ tests/python/test_libtorch.py resumes those of DataParallel, because it already 
 
 from functools import partial
 
+import gradwire
 import libtorch_program
+import numpy as np
 import pytest
 from compatibility import training
-from compatibility.releases import unpack
+from compatibility.releases import since, unpack
 
 pytestmark = pytest.mark.slow
 #: Such a spec is now refused, so its state resumes under the changelog's replacement.
@@ -38,3 +40,17 @@ def test_the_averager_resumes_with_the_settings_of_the_release(averager, release
     # Adam calls the C library's pow. After 0.17.0, the default order of sums has changed.
     is_exact = run.optimizer != "adam" and release != "0.17.0"
     training.check_resumes(train, tmp_path / "averager" / name, run, is_exact=is_exact)
+
+
+@since("0.19.0")
+@pytest.mark.parametrize("name", ["named-auto", "named-dgc"])
+def test_python_opens_the_weights_of_named_objects(release, name, tmp_path):
+    unpack(release, tmp_path, "training")
+    folder = tmp_path / "libtorch" / name
+    loaded = gradwire.load(folder / "checkpoint")
+    names = [f"{owner}.{kind}" for owner in ("generator", "critic") for kind in ("weight", "bias")]
+    names += [f"extras.{kind}" for kind in ("adamw", "rmsprop", "adagrad", "opaque")]
+    found = np.concatenate([np.ravel(loaded[name]) for name in names])
+    assert found.tobytes() == training.weights(folder)[0, -found.size :].tobytes()
+    assert np.array_equal(loaded["extras.head.tied"], loaded["extras.adamw"])
+    assert loaded["extras.count"] == training.EARLY

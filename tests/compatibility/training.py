@@ -29,12 +29,14 @@ class Run(NamedTuple):
     nodes: str = "01"  #: In C++, a digit for the node of each rank.
     clip: float | None = None  #: In Python, the limit of the norm.
     has_checkpoint: bool = False  #: In C++, it calls `save_checkpoint` instead of `save`.
+    is_named: bool = False  #: Several objects share such a checkpoint, which has a RankState too.
     resumed_nodes: str | None = None  #: Such a checkpoint may resume on other nodes.
     first: str = "0.17.0"  #: The releases from `first` to `last` have recorded it.
     last: str = RELEASES[-1]
 
 
 checkpointed = partial(Run, has_checkpoint=True, first="0.18.0")
+named = partial(Run, has_checkpoint=True, is_named=True, first="0.19.0")
 
 
 ATTACH = {
@@ -67,12 +69,19 @@ AVERAGER = {
     "checkpoint-dgc-by-node": checkpointed("dgc", "momentum", nodes="0011"),
     "checkpoint-powersgd-one-node": checkpointed("powersgd", "momentum", nodes="00"),
     "checkpoint-topk-moved": checkpointed("topk", "adam", nodes="0011", resumed_nodes="012"),
+    "named-auto": named("auto", "momentum"),
+    "named-dgc-by-node": named("dgc", "momentum", nodes="0011"),
+    "named-topk-moved": named("topk", "momentum", resumed_nodes="012"),
 }
 LIBTORCH = {
     "dgc-momentum": Run("dgc", "momentum"),
     "checkpoint-hhuff": checkpointed("hhuff", "momentum", nodes="00"),
     "checkpoint-dgc": checkpointed("dgc", "momentum"),
     "checkpoint-powersgd-by-node": checkpointed("powersgd", "momentum", nodes="0011"),
+    # These have schedulers, random generators, and an optimizer of every kind.
+    "named-auto": named("auto", "all"),
+    "named-dgc": named("dgc", "all"),
+    "named-powersgd-moved": named("powersgd", "all", nodes="0011", resumed_nodes="012"),
 }
 
 OPTIMIZERS = {
@@ -142,7 +151,7 @@ def _nodes_at(run, step):
 
 
 def train_averager(program, folder, run, first, end):
-    form = "checkpoint" if run.has_checkpoint else "states"
+    form = "named" if run.is_named else "checkpoint" if run.has_checkpoint else "states"
     command = [program, folder, run.spec, run.optimizer, first, end, form]
     libtorch_program.launch(command, _nodes_at(run, first))
 
@@ -152,11 +161,12 @@ def train_libtorch(program, folder, run, first, end):
     variables |= {"CHECKPOINT": folder / "checkpoint"} if run.has_checkpoint else {"RUN": folder}
     variables = {f"TEST_{name}": str(value) for name, value in variables.items()}
     test = "Resumed.TrainsUntilAStepAndSaves" if run.has_checkpoint else "*ContinuesARecordedRun"
+    test = "Recorded.NamedObjects*" if run.is_named else test
     libtorch_program.run_tests([program], _nodes_at(run, first), test, **variables)
 
 
 def weights(folder):
-    """Return a row for each rank, or a single one for a checkpoint folder."""
+    """Return a row for each rank, or for each model of a checkpoint folder."""
     return np.array([np.fromfile(path, np.float32) for path in sorted(folder.glob("*.weights"))])
 
 

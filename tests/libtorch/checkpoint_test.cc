@@ -1,4 +1,5 @@
 // What DataParallel's checkpoints hold, and which programs can load them.
+#include <fstream>
 #include <random>
 #include <sstream>
 
@@ -254,6 +255,96 @@ TEST_F(Checkpoints, HoldTensorsOfAnyLayoutAndType) {
     EXPECT_TRUE(
         have_same_bits(loaded->named_buffers()[buffer.key()].to_dense(), buffer->to_dense()))
         << buffer.key();
+}
+
+/// These are the values of `noise` in tests/compatibility/scenarios.py.
+Tensor noise(const Tensor& like, int seed) {
+  Tensor x = torch::arange(like.numel()) + std::int64_t{7919} * (seed + 1);
+  x = x * x % 65521;
+  return ((x % 251 - 125) * (x % 127 + 1) / 16384).view_as(like);
+}
+
+/// A checkpoint holds an optimizer of the program's own as LibTorch's archive.
+struct OpaqueSgd : optim::SGD {
+  using SGD::SGD;
+};
+
+/// tests/compatibility/training.py resumes a release's checkpoint with this, and recordings depend
+/// on all of it. Each saved part reaches the final values, and starts otherwise in a resumed job.
+TEST(Recorded, NamedObjectsTrainUntilAStepAndSave) {
+  const fs::path folder = variable("TEST_CHECKPOINT");
+  if (folder.empty()) GTEST_SKIP();
+  const std::string spec = variable("TEST_SPEC");
+  const int first = std::stoi(variable("TEST_FIRST_STEP"));
+  const int end = std::stoi(variable("TEST_END_STEP"));
+
+  // The first two objects have equal names and shapes.
+  nn::Linear generator(64, 64);
+  nn::Linear critic(64, 64);
+  nn::Module extras;
+  for (const char* const name : {"adamw", "rmsprop", "adagrad", "opaque"})
+    extras.register_parameter(name, torch::empty({16}));
+  const std::vector<Tensor> small = extras.parameters();
+  extras.register_module("head", std::make_shared<nn::Module>())
+      ->register_parameter("tied", small[0]);
+  const Tensor count = extras.register_buffer("count", torch::zeros({}, torch::kLong));
+  const Tensor sparse = extras.register_buffer("sparse", (torch::eye(3) * (first + 1)).to_sparse());
+  const std::array weights{generator->parameters(), critic->parameters(), small};
+  int seed = 100 * (first + 1);
+  for (const std::vector<Tensor>& own : weights)
+    for (const Tensor& weight : own) weight.detach().copy_(noise(weight, ++seed));
+
+  optim::SGD sgd(weights[0], optim::SGDOptions(0.1).momentum(0.9).weight_decay(0.01));
+  optim::Adam adam(weights[1], optim::AdamOptions(0.05));
+  optim::AdamW adamw({small[0]}, optim::AdamWOptions(0.05).amsgrad(true));
+  optim::RMSprop rmsprop({small[1]}, optim::RMSpropOptions(0.01).momentum(0.5).centered(true));
+  optim::Adagrad adagrad({small[2]}, optim::AdagradOptions(0.5).lr_decay(0.1));
+  OpaqueSgd opaque({small[3]}, optim::SGDOptions(0.1).momentum(0.9));
+  optim::StepLR decay(sgd, 5, 0.5);
+  optim::ReduceLROnPlateauScheduler plateau(adam, decltype(plateau)::min, 0.5F, 3);
+  torch::manual_seed(100 * first + rank());
+  int next_sample = rank();
+  const RankState position{
+      .name = "position",
+      .save = [&] { return std::to_string(next_sample); },
+      .load = [&](const std::string& text) { next_sample = std::stoi(text); },
+  };
+
+  DataParallel generators({generator, sgd, decay}, MPI_COMM_WORLD, spec);
+  DataParallel critics({critic, adam, plateau, position}, MPI_COMM_WORLD, spec);
+  DataParallel others({extras, adamw, rmsprop, adagrad, opaque}, MPI_COMM_WORLD, "hhuff");
+  const DataParallel::Named all{
+      {"generator", &generators},
+      {"critic", &critics},
+      {"extras", &others},
+  };
+  ASSERT_EQ(DataParallel::load_checkpoint(folder, all).value_or(0), first);
+  for (int step = first; step < end; ++step) {
+    for (std::size_t k = 0; k < all.size(); ++k) {
+      // The gradients do not depend on the weights, so differences in rounding cannot grow.
+      Tensor loss = torch::zeros({});
+      for (const Tensor& weight : weights.at(k)) {
+        weight.mutable_grad().reset();
+        loss = loss + (weight * noise(weight, next_sample += 10)).sum();
+      }
+      all[k].second->backward(loss * torch::randint(1, 5, {}));
+      all[k].second->step();
+    }
+    decay.step();
+    plateau.step(static_cast<float>(step + 1));
+    count.add_(1);
+  }
+  DataParallel::save_checkpoint(folder, all, static_cast<std::uint64_t>(end));
+
+  std::vector<Tensor> values{count.view(1).to(torch::kFloat), sparse.to_dense().view(-1)};
+  for (const std::vector<Tensor>& own : weights)
+    values.push_back(nn::utils::parameters_to_vector(own).detach());
+  const Tensor flat = torch::cat(values);
+  EXPECT_TRUE(is_same_on_all_ranks(flat));
+  if (rank() != 0) return;
+  std::ofstream(folder.string() + ".weights", std::ios::binary)
+      .write(static_cast<const char*>(flat.data_ptr()),
+             static_cast<std::streamsize>(flat.nbytes()));
 }
 
 }  // namespace
