@@ -1,6 +1,6 @@
-"""The manual and the examples of 0.18.0, whose programs must keep working.
+"""The manual and the examples of 0.19.0, whose programs must keep working.
 
-The archive is `git archive d5262f94 README.md docs examples`, without specifications and styles.
+The archive is `git archive e70b4c76 README.md docs examples`, without specifications and styles.
 """
 
 import re
@@ -12,7 +12,7 @@ from ranks import free_port, run_ranks, successes
 
 
 def unpack(folder):
-    releases.unpack("0.18.0", folder, "manual")
+    releases.unpack("0.19.0", folder, "manual")
     return folder
 
 

@@ -1,4 +1,4 @@
-"""The programs in the manual and the examples of 0.18.0 run unchanged on today's code.
+"""The programs in the manual and the examples of 0.19.0 run unchanged on today's code.
 
 Those that need a framework are in integrations/.
 """
@@ -85,6 +85,7 @@ torch.save = lambda *arguments: (save(*arguments), dist.barrier())
 WITH_MPI = """
 #include <gradwire/averager.h>
 #include <gradwire/mpi.h>
+#include <gradwire/mpi_allreduce.h>
 
 int main(int argc, char** argv) {
   int provided = 0, rank = 0;
@@ -94,17 +95,20 @@ int main(int argc, char** argv) {
   const std::uint64_t rows = 100, columns = 100, count = rows * columns;
   std::vector<float> gradient(count, 2.0F * rank);
   @guide/mpi#1
-  @guide/mpi#2
+  @guide/mpi#3
   for (const auto& each : {fast, small})
     gradwire::mpi::allreduce(MPI_IN_PLACE, gradient.data(), count, MPI_FLOAT, MPI_SUM, comm, each);
-  bool is_right = gradient == std::vector<float>(count, 4);
+  [&](float* gradient) {
+    @guide/mpi#2
+  }(gradient.data());
+  bool is_right = gradient == std::vector<float>(count, 8);
 
   const std::vector<gradwire::mpi::ParameterInfo> infos{{"a", {50, 100}}, {"b", {50, 100}}};
   gradwire::mpi::GradientAverager averager(comm, "hhuff", infos);
   const auto compute_gradient = [&](std::size_t i) {
     std::fill_n(&gradient[averager.offset(i) / sizeof(float)], count / 2, 6.0F * rank);
   };
-  @guide/cpp#13
+  @guide/cpp#14
   is_right &= gradient == std::vector<float>(count, 3);
   MPI_Finalize();
   return is_right ? 0 : 1;

@@ -1,4 +1,4 @@
-"""The scripts for frameworks in the manual of 0.18.0 run unchanged on today's code.
+"""The scripts for frameworks in the manual of 0.19.0 run unchanged on today's code.
 
 `make test-integrations` and `make test-federated` each run their part.
 """
@@ -42,6 +42,15 @@ print(max(totals, key=lambda stats: stats.sent_bytes).size_fraction)
 def test_a_script_for_trainers_sends_fewer_bytes(name, tmp_path):
     for text in manual.run_on_ranks(manual.unpack(tmp_path), SCRIPTS[name], 2, tmp_path):
         assert 0 < float(text.split()[-1]) < 1
+
+
+def test_the_comparison_of_specs_for_trainers_gives_a_table_and_a_plot(tmp_path):
+    blocks = "\n".join(f"@guide/own-model#{number}" for number in (0, 1, 3))
+    script = manual.with_blocks(manual.unpack(tmp_path), blocks)
+    assert "steps=400," in script
+    command = [sys.executable, "-c", script.replace("steps=400,", "steps=2,")]
+    assert "compression ratio" in run(command, cwd=tmp_path)
+    assert (tmp_path / "comparison.png").stat().st_size
 
 
 @pytest.mark.timeout(400)
