@@ -5,7 +5,7 @@
 
 /* NOLINTBEGIN(*-macro-to-enum): programs test these with #if. */
 #define GRADWIRE_VERSION_MAJOR 0
-#define GRADWIRE_VERSION_MINOR 19
+#define GRADWIRE_VERSION_MINOR 20
 #define GRADWIRE_VERSION_PATCH 0
 /* NOLINTEND(*-macro-to-enum) */
 
