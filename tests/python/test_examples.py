@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -13,6 +14,19 @@ from pages import Snippet, install, run, run_page, snippets
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
 pytestmark = pytest.mark.mpi  # An installation includes that library.
+
+ASKS_FOR_MPI = """
+cmake_minimum_required(VERSION 3.24)
+project(app CXX)
+find_package(gradwire REQUIRED OPTIONAL_COMPONENTS mpi)
+if(TARGET gradwire::mpi)
+  message(STATUS "gradwire has the component")
+endif()
+"""
+
+
+def has_mpi(prefix: Path) -> bool:
+    return any(prefix.glob("lib*/**/libgradwire_mpi.*"))
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +42,7 @@ def programs(prefix: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     configure = ["cmake", "-S", str(source), "-B", str(folder), f"-DCMAKE_PREFIX_PATH={prefix}"]
     run(configure)
     targets = ["c_round_trip", "cpp_round_trip"]  # test_mpi_train.py builds the largest one.
-    targets += ["mpi_average"] if any(prefix.glob("lib*/**/libgradwire_mpi.*")) else []
+    targets += ["mpi_average"] if has_mpi(prefix) else []
     run(["cmake", "--build", str(folder), "--target", *targets])
     return folder
 
@@ -88,10 +102,24 @@ def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
         {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
         for folder in (prefix / "include/gradwire", ROOT / "include/gradwire")
     )
-    with_mpi = {"mpi.h", "averager.h"} | {name for name in public if name.startswith("libtorch")}
-    has_mpi = any(prefix.glob("lib*/**/libgradwire_mpi.*"))
-    left_out = set() if has_mpi else with_mpi
+    with_mpi = {name for name in public if name.startswith(("mpi", "averager", "libtorch"))}
+    left_out = set() if has_mpi(prefix) else with_mpi
     assert installed == public - left_out
+
+
+def test_the_installed_headers_include_none_that_is_left_out(prefix: Path) -> None:
+    headers = prefix / "include"
+    text = "".join(path.read_text() for path in headers.rglob("*.h"))
+    included = set(re.findall(r'(?m)^#include [<"](gradwire/.*|mpi\.h)[>"]', text))
+    absent = {name for name in included if not (headers / name).exists()}
+    assert absent == ({"mpi.h"} if has_mpi(prefix) else set())
+
+
+@pytest.mark.slow
+def test_the_component_for_mpi_is_found_only_if_it_is_installed(prefix, tmp_path) -> None:
+    (tmp_path / "CMakeLists.txt").write_text(ASKS_FOR_MPI)
+    command = ["cmake", "-S", tmp_path, "-B", tmp_path / "build", f"-DCMAKE_PREFIX_PATH={prefix}"]
+    assert ("has the component" in run(command)) == has_mpi(prefix)
 
 
 def test_the_manual_teaches_every_public_header() -> None:
