@@ -37,6 +37,13 @@ endif()
 set(GRADWIRE_MPI ${gradwire_mpi_default} CACHE STRING
     "Build the component mpi: AUTO (where MPI is found), ON, OFF")
 set_property(CACHE GRADWIRE_MPI PROPERTY STRINGS AUTO ON OFF)
+set(gradwire_cuda_default OFF)
+if(PROJECT_IS_TOP_LEVEL)
+  set(gradwire_cuda_default AUTO)
+endif()
+set(GRADWIRE_CUDA ${gradwire_cuda_default} CACHE STRING
+    "Embed the GPU kernels: AUTO (where nvcc 13 is found), ON, OFF")
+set_property(CACHE GRADWIRE_CUDA PROPERTY STRINGS AUTO ON OFF)
 set(GRADWIRE_SANITIZE "" CACHE STRING "Sanitizers, as given to -fsanitize=")
 
 include(GNUInstallDirs)
@@ -118,6 +125,8 @@ set_source_files_properties(
   src/base/formatted.cc src/store/manifest.cc
   PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS $<$<NOT:$<CONFIG:Debug>>:-O1>)
 
+include(GradwireCuda)
+
 # Everything but tests and benchmarks; the parts below add themselves.
 add_custom_target(gradwire_product DEPENDS gradwire_library)
 
@@ -177,6 +186,9 @@ if(GRADWIRE_PYTHON)
   include(GradwirePython)
 else() # The release preset sets this variable, and CMake would warn if nothing read it.
   set(gradwire_unused "${Python_EXECUTABLE}")
+endif()
+if(GRADWIRE_TESTS OR GRADWIRE_FUZZ)
+  include(GradwireSimt)
 endif()
 if(GRADWIRE_TESTS)
   enable_testing()

@@ -36,7 +36,7 @@ if(GRADWIRE_TEST_CASES)
   set_target_properties(gradwire_test_cases PROPERTIES IMPORTED_LOCATION ${gradwire_test_archive})
 else()
   add_library(gradwire_test_cases STATIC ${gradwire_test_sources})
-  target_include_directories(gradwire_test_cases PRIVATE tests/cpp testbed/cpp)
+  target_include_directories(gradwire_test_cases PRIVATE tests/cpp testbed/cpp testbed)
   target_compile_definitions(gradwire_test_cases PRIVATE GRADWIRE_TESTS_DIR="tests"
                                                          GRADWIRE_VERSION="${PROJECT_VERSION}")
   target_link_libraries(gradwire_test_cases PRIVATE gradwire::gradwire gradwire_internal GTest::gmock)
@@ -67,7 +67,8 @@ endif()
 target_link_libraries(
   gradwire_tests
   PRIVATE $<LINK_LIBRARY:WHOLE_ARCHIVE,gradwire_test_cases> gradwire::gradwire GTest::gmock
-          gradwire_deps::zstd GTest::gtest_main gradwire_tensor_maker $<TARGET_NAME_IF_EXISTS:gradwire_network>)
+          gradwire_deps::zstd GTest::gtest_main gradwire_tensor_maker gradwire_simt
+          $<TARGET_NAME_IF_EXISTS:gradwire_network>)
 
 # These cases take longest. They get the label `slow`, which `make test` leaves out.
 set(gradwire_slow_cases
@@ -79,6 +80,8 @@ set(gradwire_slow_cases
     CodedBits.OfSymbolsThatAreMostlyZeroAreNearTheirEntropyToo
     DecodeAdd.IsTheSumOfEveryContent
     DeltaFrame.IsNeverLongerThanWithoutReference
+    DeviceExchange.GivesTheHostsBitsInBothOrdersWhateverFits
+    DeviceExchange.MeasuresFirstAndThenNeedsOneAttemptUntilTheValuesGrow
     DeltaGatherNodes.NeverPassOnWrongValuesAfterDamage
     Exchange.GivesTheReferencesBitsForPiecesOfSeveralChunks
     Feedback.GivesTheSameBitsForAnyDtypePiecesThreadsAndTarget

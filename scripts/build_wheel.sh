@@ -18,7 +18,7 @@ export CC=$compiler-gcc CXX=$compiler-g++ PATH=$tools/python-$version/bin:$PATH
 export CCACHE_BASEDIR=$PWD _PYTHON_HOST_PLATFORM=linux-$architecture
 
 # CMake 4 refuses libzip 1.7 without the policy version.
-defines=(GRADWIRE_SYSTEM_PACKAGES=OFF CMAKE_POLICY_VERSION_MINIMUM=3.5)
+defines=(GRADWIRE_SYSTEM_PACKAGES=OFF CMAKE_POLICY_VERSION_MINIMUM=3.5 GRADWIRE_CUDA=ON)
 for source in "$tools"/sources/*/; do
   [ ! -d "$source" ] || defines+=("FETCHCONTENT_SOURCE_DIR_$(basename "$source")=$source")
 done

@@ -11,7 +11,7 @@ cxx_files() {
   local folder
   for folder in src include cli python/bindings tests testbed fuzz bench examples hardware; do
     if [ -d "$folder" ]; then
-      find "$folder" -type f \( -name '*.h' -o -name '*.cc' -o -name '*.c' \) -print0
+      find "$folder" -type f \( -name '*.h' -o -name '*.cc' -o -name '*.c' -o -name '*.cu' \) -print0
     fi
   done
 }

@@ -2,7 +2,7 @@
 # scripts/setup.sh [GROUP...] installs the system's packages, if it may, and prepares .venv.
 # It returns at once if there is nothing to do, so every make target calls it.
 #   demo           the Python extension's build tools and PyTorch; every group includes these
-#   test, lint     what `make test` and `make lint` need (the default is both)
+#   test, lint     what `make test` and `make lint` need, with nvcc (the default is both)
 #   papers         MPI, unless one is on the PATH, and Fashion-MNIST, for `make papers`
 #   wheel          bubblewrap and qemu, for `make test-wheel`
 #   integrations   the third-party packages of tests/integrations
@@ -252,6 +252,15 @@ if [ "${#wanted[@]}" -gt 0 ]; then
   for extra in "${wanted[@]}"; do
     printf '%s' "$state" >".venv/.setup-$extra"
   done
+fi
+
+# Beside .venv, whose CUDA build of PyTorch would pin other releases of nvcc's own requirements.
+nvcc=13.5.79.post1
+if [[ " ${extras[*]} " = *" test "* && $(uname -m) =~ ^(x86_64|aarch64)$ ]] &&
+  [ ! -d "build/nvcc/nvidia_cuda_nvcc-$nvcc.dist-info" ]; then
+  echo "setup: installing nvcc into build/nvcc"
+  rm -rf build/nvcc
+  "${install[@]}" --target build/nvcc "nvidia-cuda-nvcc==$nvcc" nvidia-cuda-cccl # for nccl.h
 fi
 
 # Beside .venv, where Accelerate and the Trainer would import it at every start.

@@ -48,7 +48,8 @@ install_compiler() {
 install_python() {
   create "$1" "python=$python" pip
   "$1/bin/python" -m pip --disable-pip-version-check --quiet install --root-user-action=ignore \
-    'auditwheel>=6.8' 'scikit-build-core>=1.2' 'nanobind>=3.1' cmake ninja
+    'auditwheel>=6.8' 'scikit-build-core>=1.2' 'nanobind>=3.1' cmake ninja \
+    'nvidia-cuda-nvcc>=13.5,<14'
 }
 
 install_runtime() { # NumPy needs libstdc++.

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 STAGES = "stages/*"
 ORDER = ["base", STAGES, "frame", "lossless", "delta"]
-ORDER += ["lossy", "feedback", "exchange", "methods", "training"]
+ORDER += ["lossy", "feedback", "exchange", "methods", "training", "device"]
 
 # What each layer of src/ may include besides itself and the public headers. A stage never includes
 # another stage, and `frame` knows no method beyond its id.
@@ -69,6 +69,7 @@ LOSSLESS_PARTS: dict[str, set[str]] = {
 LIBRARIES = {
     "xxhash.h": {"base"},
     "mpi.h": {"mpi/transport", "gradwire/mpi.h", "gradwire/mpi_allreduce.h", "examples"},
+    "nccl.h": {"gradwire/cuda.h", "examples"},
     "nlohmann/": {"cli", "store", "nccl"},
     "CLI/": {"cli"},
     "nanobind/": {"python/bindings"},
@@ -100,6 +101,7 @@ FOR_BINDINGS = {
 FOR_BINDINGS |= {"delta/changed_positions.h", "transport/nccl_encryption.h"}
 FOR_BINDINGS |= {"base/name_patterns.h", "base/memory_limits.h", "transport/tcp.h"}
 FOR_BINDINGS |= {"methods/experimental/mpd/block_mask.h", "methods/policy/planner.h"}
+FOR_BINDINGS |= {f"device/{name}.h" for name in ("exchange", "planner", "trials")}
 #: Likewise for the command and the bindings.
 FOR_TOOLS = {"api/gennorm_study.h", "api/tables.h", "base/environment.h", "base/threads/cores.h"}
 FOR_TOOLS |= {"base/mapping.h"}

@@ -1,0 +1,79 @@
+#include <map>
+#include <mutex>
+
+#include "base/fail.h"
+#include "base/never_destroyed.h"
+#include "device/communicator.h"
+#include "device/message.h"
+
+namespace gradwire::cuda {
+namespace {
+
+device::Device& gpu_with(const void* values, const void* message, CUstream_st* stream) {
+  const int ordinal = device::gpu_of(device::address_of(values));
+  if (device::gpu_of(device::address_of(message)) != ordinal)
+    fail(ErrorKind::invalid_argument, "the values and the message are on different GPUs");
+  return device::open_gpu(ordinal, stream);
+}
+
+/// As in NCCL, one thread at a time uses a communicator.
+class Communicators {
+ public:
+  static device::Communicator& of(detail::Handle handle) {
+    std::unique_ptr<device::Communicator>& entry = entry_of(handle.communicator);
+    if (!entry || !entry->is_original())
+      entry = std::make_unique<device::Communicator>(handle.wrap(handle.communicator));
+    return *entry;
+  }
+
+  static std::unique_ptr<device::Communicator>& entry_of(void* communicator) {
+    static std::mutex mutex;
+    static NeverDestroyed<std::map<void*, std::unique_ptr<device::Communicator>>> entries;
+    const std::scoped_lock lock(mutex);
+    return (*entries)[communicator];
+  }
+};
+
+}  // namespace
+
+std::size_t max_message_bytes(DType dtype, std::size_t count) {
+  return device::message_bound(dtype, count);
+}
+
+std::size_t encode(const void* values, std::size_t count, DType dtype, void* message,
+                   CUstream_st* stream) {
+  if (count == 0) return 0;
+  device::MessageCoder coder(gpu_with(values, message, stream), dtype, count, stream);
+  coder.encode(device::address_of(values), device::address_of(message));
+  return coder.finish();
+}
+
+void decode(const void* message, std::size_t bytes, void* values, std::size_t count, DType dtype,
+            CUstream_st* stream) {
+  if (count == 0 && bytes == 0) return;
+  if (count == 0) fail(ErrorKind::corrupt, "decode: the message of no values has no bytes");
+  device::MessageCoder coder(gpu_with(values, message, stream), dtype, count, stream);
+  coder.decode(device::address_of(message), bytes, device::address_of(values));
+  coder.finish();
+}
+
+namespace detail {
+
+bool run(Handle handle, const std::optional<Call>& call) {
+  return Communicators::of(handle).run(call);
+}
+
+void begin_overlap(Handle handle) { Communicators::of(handle).begin_overlap(); }
+
+void end_overlap(Handle handle, bool completes) {
+  // After an exception the communicator may be aborted, so NCCL is not asked about it.
+  if (const auto& entry = Communicators::entry_of(handle.communicator))
+    entry->end_overlap(completes);
+}
+
+Stats stats(Handle handle) { return Communicators::of(handle).stats(); }
+
+void release(void* communicator) { Communicators::entry_of(communicator).reset(); }
+
+}  // namespace detail
+}  // namespace gradwire::cuda

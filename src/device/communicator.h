@@ -1,0 +1,69 @@
+// The collectives of gradwire/cuda.h on one NCCL communicator.
+//
+// A node's ranks sum and gather uncoded. Each exchanges its share of the node's values with the
+// ranks at its own position in the other nodes.
+#pragma once
+
+#include <deque>
+#include <map>
+
+#include "device/exchange.h"
+#include "gradwire/cuda_detail.h"
+
+namespace gradwire::device {
+
+class Communicator {
+ public:
+  using Call = cuda::detail::Call;
+  using Nccl = cuda::detail::Nccl;
+
+  explicit Communicator(std::unique_ptr<Nccl> all) : all_(std::move(all)) {}
+  Communicator(const Communicator&) = delete;
+  Communicator& operator=(const Communicator&) = delete;
+  ~Communicator();
+
+  bool is_original() const { return all_->is_original(); }
+  const cuda::Stats& stats() const { return stats_; }
+
+  /// Returns false if NCCL is to make the call.
+  bool run(const std::optional<Call>& call);
+  void begin_overlap();
+  void end_overlap(bool completes);
+
+ private:
+  struct OpenCall {
+    Call call{};
+    std::optional<DeviceBuffer> node_sums;
+    std::optional<Exchange> exchange;
+  };
+  /// The collective, the dtype, the count, and how many such calls precede it in its Overlap.
+  using SeriesKey = std::tuple<cuda::detail::Collective, DType, std::size_t, std::size_t>;
+
+  bool codes(const Call& call);
+  std::string set_up(Stream stream);
+  Request sum_in_node(OpenCall& open);
+  void gather_in_node(const Call& call) const;
+  Series& series_of(const Call& call);
+  void queue(Exchange& exchange);
+  void wait() const;
+  void finish();
+
+  std::unique_ptr<Nccl> all_;
+  std::unique_ptr<Nccl> node_;
+  bool is_set_up_ = false;
+  Device* device_ = nullptr;
+  u32 node_size_ = 1;
+  u32 nodes_ = 1;
+  u32 node_index_ = 0;
+  u32 position_ = 0;
+
+  Stream stream_ = nullptr;
+  std::optional<DeviceBuffer> workspace_;
+  std::map<SeriesKey, Series> series_;
+  std::deque<OpenCall> open_;
+  bool is_overlapping_ = false;
+  u32 exchanges_ = 0;
+  cuda::Stats stats_;
+};
+
+}  // namespace gradwire::device
