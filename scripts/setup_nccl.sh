@@ -28,21 +28,23 @@ done
 compile() {
   local unit=$folder/${1##*/}
   (cd testbed && printf '#include "%s"\n' "$1"/*.cc) >"$unit.cc"
-  $(command -v ccache) "${CXX:-c++}" -std=c++20 "$2" -fno-strict-aliasing -Wall -Wextra \
-    -Wconversion -Wshadow -Itestbed -pthread -fPIC -fno-semantic-interposition \
+  $(command -v ccache) "${CXX:-c++}" -std=c++20 "$2" -fno-strict-aliasing -ffp-contract=off -Wall -Wextra \
+    -Wconversion -Wshadow -Wno-sign-conversion -Itestbed -Isrc -Iinclude -pthread -fPIC -fno-semantic-interposition \
     -c "$unit.cc" -o "$unit.o"
 }
 
 link_as() {
-  "${CXX:-c++}" "$folder"/{kernels,runtime,rank}.o -pthread -ldl "${@:2}" -o "$folder/linked"
+  "${CXX:-c++}" "$folder"/{kernels,runtime,simt,rank}.o -pthread -ldl "${@:2}" -o "$folder/linked"
   mv "$folder/linked" "$folder/$1"
 }
 
-state=$(cksum scripts/setup_nccl.sh testbed/{cuda/kernels,cuda/runtime,nccl/rank}/*.{h,cc})
+state=$(cksum scripts/setup_nccl.sh testbed/{cuda/kernels,cuda/runtime,simt,nccl/rank}/*.{h,cc} \
+  src/device/{simt,kernel_list}.h src/device/*/*)
 if [ ! -x "$folder/rank" ] || [ "$(cat "$folder/rank.sources" 2>/dev/null)" != "$state" ]; then
   echo "setup: compiling the CUDA stand-in"
   compile cuda/kernels -O3
   compile cuda/runtime -Og
+  compile simt -O2
   compile nccl/rank -Og
   link_as libcuda.so.1 -shared -Wl,-soname,libcuda.so.1
   link_as rank

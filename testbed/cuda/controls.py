@@ -63,6 +63,8 @@ class Counts(NamedTuple):
     kernels: int  #: that a GPU would have launched
     spinning_waits: int  #: calls that keep a core busy for as long as the device is behind
     spun_ns: int
+    own_kernels: int  #: of gradwire, which are among `kernels`
+    bytes_to_host: int  #: that copies have brought from a device
 
 
 def counts() -> Counts:

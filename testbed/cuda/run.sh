@@ -10,6 +10,7 @@ fi
 export PATH=$root/build/venv-cuda/bin:$command:$PATH
 export PYTHONPATH=$root/testbed/cuda/site:$package:$root${PYTHONPATH:+:$PYTHONPATH}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
+export CUDA_ON_CPU=1 # It tells tests that the devices are imaginary.
 export USE_HUB_KERNELS=NO # Transformers would download CUDA kernels, which cannot run here.
 unset PYTHONDONTWRITEBYTECODE # Every rank would recompile PyTorch.
 exec "$@"

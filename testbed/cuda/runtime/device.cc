@@ -19,6 +19,7 @@ constexpr std::size_t kDeviceBytes = 40UL << 30U;
 struct ThreadState {
   int device = 0;
   int last_error = kSuccess;
+  std::vector<int> pushed;
 };
 
 ThreadState& thread_state() {
@@ -81,6 +82,21 @@ const char* error_string(int error) {
 int cuda_version(int* out) { return give(out, kCudaVersion); }
 int current_device(int* out) { return give(out, thread_state().device); }
 
+int retain_context(void** out, int device) {
+  return device < 0 || device >= kDeviceCount ? kInvalidDevice : give(out, &has_context(device));
+}
+
+int push_context(std::atomic<bool>* context) {
+  thread_state().pushed.push_back(thread_state().device);
+  return set_device(static_cast<int>(context - &has_context(0)));
+}
+
+int pop_context() {
+  thread_state().device = thread_state().pushed.back();
+  thread_state().pushed.pop_back();
+  return kSuccess;
+}
+
 }  // namespace
 
 // PyTorch looks for these two in libcuda.so.1, which is therefore the name of this library.
@@ -135,6 +151,11 @@ Functions device_functions() {
       {"cuDeviceGetUuid", uuid},
       {"cuDevicePrimaryCtxGetState", cuDevicePrimaryCtxGetState},
       {"cuCtxGetCurrent", cuCtxGetCurrent},
+      {"cuDevicePrimaryCtxRetain", retain_context},
+      {"cuCtxPushCurrent", push_context},
+      {"cuCtxPopCurrent", pop_context},
+      {"cuGetErrorString",
+       [](int error, const char** out) { return give(out, error_string(error)); }},
       {"cuCtxGetDevice", current_device},
   };
 }

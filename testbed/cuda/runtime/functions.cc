@@ -35,6 +35,12 @@ Functions lookup_functions() {
 
 }  // namespace
 
+// gradwire finds all of the driver's functions through this one.
+// NOLINTNEXTLINE(readability-identifier-naming)
+extern "C" int cuGetProcAddress_v2(const char* name, void** out) {
+  return give(out, replacement_for(name));
+}
+
 void* replacement_for(std::string_view name) {
   static std::mutex mutex;
   static std::map<std::string, void*> addresses;
@@ -45,6 +51,7 @@ void* replacement_for(std::string_view name) {
              device_functions,
              launch_functions,
              memory_functions,
+             module_functions,
              nvml_functions,
              stream_functions,
          }) {

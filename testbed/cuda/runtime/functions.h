@@ -25,6 +25,7 @@ using Functions = std::vector<Function>;
 Functions device_functions();
 Functions launch_functions();
 Functions memory_functions();
+Functions module_functions();
 Functions nvml_functions();
 Functions stream_functions();
 

@@ -113,10 +113,19 @@ int pointer_attributes(PointerAttributes* out, void* pointer) {
   return kSuccess;
 }
 
+int pointer_attribute(int* out, int name, void* pointer) {
+  constexpr int kMemoryType = 2;
+  constexpr int kInvalidValue = 1;
+  if (is_pageable(pointer)) return kInvalidValue;
+  const int memory_type = device_of(pointer) < 0 ? 1 : 2;
+  return give(out, name == kMemoryType ? memory_type : device_of(pointer));
+}
+
 /// As in CUDA, pageable memory has been read or written by the time that this returns.
 int copy_async(void* to, const void* from, std::size_t size, int /*direction*/, void* handle) {
   Stream& stream = Stream::of(handle);
   if (size == 0) return kSuccess;
+  if (device_of(from) >= 0 && device_of(to) < 0) counts().bytes_to_host += size;
   if (is_pageable(from) && !stream.keeps_up()) {
     stream.launch([to, staged = std::vector(on_host(from), on_host(from) + size)] {
       std::ranges::copy(staged, on_host(to));
@@ -128,6 +137,10 @@ int copy_async(void* to, const void* from, std::size_t size, int /*direction*/, 
   }
   if (is_pageable(to)) stream.synchronize(Stream::Wait::spinning);
   return kSuccess;
+}
+
+int copy_any(void* to, const void* from, std::size_t size, void* stream) {
+  return copy_async(to, from, size, 0, stream);
 }
 
 int copy_and_wait(void* to, const void* from, std::size_t size, int direction) {
@@ -167,6 +180,12 @@ Functions memory_functions() {
       {"cudaMemcpyAsync", copy_async},
       {"cudaMemset", [](void* to, int x, std::size_t n) { return fill_async(to, x, n, nullptr); }},
       {"cudaMemsetAsync", fill_async},
+      {"cuMemAllocAsync", allocate_on_device},
+      {"cuMemFreeAsync", release_in_stream},
+      {"cuMemHostAlloc", allocate_pinned},
+      {"cuMemcpyAsync", copy_any},
+      {"cuMemsetD8Async", fill_async},
+      {"cuPointerGetAttribute", pointer_attribute},
       // A reserved range already has memory, so there is nothing left to create or to map.
       {"cuMemAddressReserve", allocate_on_device},
       {"cuMemAddressFree", release},

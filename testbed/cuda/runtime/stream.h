@@ -28,6 +28,8 @@ struct Counts {
   std::atomic<std::uint64_t> kernels;
   std::atomic<std::uint64_t> spinning_waits;  ///< also those that had nothing to wait for
   std::atomic<std::uint64_t> spun_ns;
+  std::atomic<std::uint64_t> own_kernels;    ///< of gradwire, which are among `kernels`
+  std::atomic<std::uint64_t> bytes_to_host;  ///< that copies have brought from a device
 };
 Counts& counts();
 
@@ -67,6 +69,7 @@ class Stream {
   void launch_kernel(Task task);
   /// The same for a task that never blocks. It runs at once if the stream keeps up.
   void launch_or_run(Task task);
+  bool is_idle();
   /// Tells whether the stream is idle and has no delays.
   bool keeps_up();
 
@@ -77,7 +80,6 @@ class Stream {
   void synchronize(Wait wait = Wait::sleeping);
 
  private:
-  bool is_idle();
   void queue(Task task);
   void serve();
 

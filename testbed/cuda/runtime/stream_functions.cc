@@ -76,6 +76,8 @@ class Event {
 
 int status_of(const std::shared_ptr<Mark>& mark) { return mark->is_reached ? kSuccess : kNotReady; }
 
+int query_stream(void* stream) { return Stream::of(stream).is_idle() ? kSuccess : kNotReady; }
+
 int create_event(Event** out, unsigned flags) {
   constexpr unsigned kBlockingSync = 1;
   use_device();
@@ -138,7 +140,7 @@ Functions stream_functions() {
       {"cudaStreamDestroy", succeed},
       {"cudaStreamGetId", [](void* s, std::uint64_t* id) { return give(id, Stream::of(s).id()); }},
       {"cudaStreamGetPriority", give_zero},
-      {"cudaStreamQuery", [](void* stream) { return status_of(Stream::of(stream).mark()); }},
+      {"cudaStreamQuery", query_stream},
       {"cudaStreamSynchronize", synchronize_stream},
       {"cudaStreamWaitEvent", wait_for_event},
       {"cudaStreamIsCapturing", give_zero},
@@ -152,6 +154,9 @@ Functions stream_functions() {
       {"cudaEventQuery", [](Event* event) { return status_of(event->mark()); }},
       {"cudaEventSynchronize", synchronize_event},
       {"cudaEventElapsedTime", elapsed_time},
+      {"cuStreamIsCapturing", give_zero},
+      {"cuStreamQuery", query_stream},
+      {"cuStreamSynchronize", synchronize_stream},
   };
 }
 
