@@ -10,6 +10,9 @@ from ranks import GROUP_TIMEOUT_S, Failure, act_as_launcher, run_ranks
 
 from testbed.nccl.ranks import PLUGIN
 
+#: Under `make test-gpu`, all ranks share one real device, as NCCL allows between different hosts.
+ON_REAL_GPU = os.environ.get("GRADWIRE_TEST_DEVICE") == "cuda" and "CUDA_ON_CPU" not in os.environ
+
 
 def run(scenario, world, *arguments):
     """Return each rank's result. The rank that has failed first is not always the lowest."""
@@ -27,6 +30,8 @@ def join(per_host=2, network="Socket", start="eager", first_device=1, compress="
     act_as_launcher(rank, world)
     host, device = str(rank // per_host), torch.device("cuda", first_device + rank % per_host)
     os.environ.update(NCCL_HOSTID=host, GRADWIRE_NODE=host, NCCL_NET=network)
+    if ON_REAL_GPU:
+        device, os.environ["NCCL_HOSTID"] = torch.device("cuda", 0), str(rank)
     os.environ.update(LOCAL_RANK=str(device.index), LOCAL_WORLD_SIZE=str(per_host))
     if network == "gradwire":
         os.environ.update(NCCL_NET_PLUGIN=str(PLUGIN), GRADWIRE_NCCL_COMPRESS=compress)

@@ -91,5 +91,12 @@ def byte_counts():
     return tcp_counters(_BYTE_COUNTS)
 
 
+def abort(owner, error):
+    """Fail on this rank, which publishes the cause and disconnects."""
+    _session(owner).abort(error)
+
+
 def _session(owner):
+    if hasattr(owner, "_collectives"):
+        return owner._collectives.opened[0]
     return getattr(owner, "_reducer", owner)._session

@@ -87,6 +87,7 @@ void bind_inheritance(nb::module_& module);
 void bind_spec(nb::module_& module);
 void bind_lgc(nb::module_& module);
 void bind_planner(nb::module_& module);
+void bind_device(nb::module_& module);
 void bind_block_mask(nb::module_& module);
 void bind_optimus(nb::module_& module);
 void bind_deltas(nb::module_& module);

@@ -40,6 +40,7 @@ NB_MODULE(_core, module) {
   bind_gossip(module);
   bind_budget(module);
   bind_planner(module);
+  bind_device(module);
   bind_block_mask(module);
   bind_lossy(module);
   bind_training(module);

@@ -178,6 +178,11 @@ def group_like(
     return group, backend
 
 
+def abort_backend(group: dist.ProcessGroup, device: torch.device) -> None:
+    backend: Any = group._get_backend(device)
+    getattr(backend, "wrapped_pg", backend).abort()
+
+
 def operation_count(backend: Any) -> int:
     return int(backend._get_sequence_number_for_group())
 

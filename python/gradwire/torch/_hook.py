@@ -152,7 +152,9 @@ def hook(
                 "gradwire.torch.attach(model, spec), or pass the module as hook(spec, model=...)"
             )
 
-    session = open_session(group, arguments, "", check, recovers=True, is_optional=True)
+    session = open_session(
+        group, arguments, "", check, recovers=True, is_optional=True, may_code_on_device=True
+    )
     options = session.options
     has_names = model is not None and (
         options.spec.is_lossy or options.spec.is_auto or options.spec.is_blockwise

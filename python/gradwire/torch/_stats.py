@@ -9,9 +9,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
+from gradwire import _core
+
 _logger = logging.getLogger("gradwire.torch")
 _BATCH = 64  # exchanges
 _WAYS = ("to_owners", "from_owners", "reduce_scatter", "all_gather")
+_UNSAVED = (
+    *("choice", "level", "policy_ms", "uses_plugin", "outcome"),
+    *("route", "why_not_device", "padding_bytes", "repeats"),
+)
 
 
 @dataclass
@@ -20,7 +26,7 @@ class Way:
 
     original_bytes: int = 0  #: of the dense tensors
     payload_bytes: int = 0  #: after compression
-    header_bytes: int = 0  #: 48 per message
+    header_bytes: int = 0  #: 48 per message; on a device they count as payload
 
     @property
     def sent_bytes(self) -> int:
@@ -159,6 +165,11 @@ class Stats:
     between_nodes: BetweenNodes = field(default_factory=BetweenNodes)
     uses_plugin: bool = False  #: ``plain_bytes`` are left to NCCL for the plugin to code; not saved
     outcome: LossyOutcome | None = None  #: of a lossy spec, after its first 50 steps; not saved
+    #: Where traffic is coded now: "device", "host", "blockwise", or "plain" for nowhere; not saved.
+    route: str = "plain"
+    why_not_device: str = ""  #: why this model's lossless traffic cannot take that route; not saved
+    padding_bytes: int = 0  #: the part of the payload that fills a predicted length; not saved
+    repeats: int = 0  #: exchanges whose messages have exceeded that length; not saved
 
     @property
     def exchanged(self) -> Way:
@@ -229,14 +240,7 @@ class Counters:
         for counted, ring_bytes, wait_s, labels, kind in exchanges:
             there, back = _way(counted["to_owners"]), _way(counted["from_owners"])
             stats = self._stats
-            stats.buckets += 1
-            if kind == "reduce_scatter":
-                stats.reduce_scatter += there
-            elif kind == "all_gather":
-                stats.all_gather += back
-            else:
-                stats.to_owners += there
-                stats.from_owners += back
+            self._add_ways(kind, there, back)
             groups = counted["groups"] or [_as_group(there + back)]  # a lossy exchange has one
             stats.groups = _with_groups(stats.groups, labels[: len(groups)], groups)
             stats.lossy += _lossy(counted["lossy"])
@@ -248,6 +252,34 @@ class Counters:
             stats.encode_ms += 1e3 * counted["encode_s"]
             stats.decode_ms += 1e3 * counted["decode_s"]
             stats.wait_ms += 1e3 * wait_s
+
+    def _add_ways(self, kind: str, there: Way, back: Way) -> None:
+        stats = self._stats
+        stats.buckets += 1
+        if kind == "reduce_scatter":
+            stats.reduce_scatter += there
+        elif kind == "all_gather":
+            stats.all_gather += back
+        else:
+            stats.to_owners += there
+            stats.from_owners += back
+
+    def add_on_device(
+        self, kind: str, traffic: _core.DeviceTraffic, ring_bytes: int, label: str
+    ) -> None:
+        """Add an exchange of the device's route. The arguments are as in ``add_exchange``."""
+        there, back = (Way(way.original, way.sent) for way in (traffic.reduction, traffic.gather))
+        self.add_between_nodes((there + back).sent_bytes, ring_bytes)
+        with self._lock:
+            stats = self._stats
+            self._add_ways(kind, there, back)
+            stats.groups = _with_groups(stats.groups, [label], [_as_group(there + back)])
+            stats.padding_bytes += traffic.reduction.padding + traffic.gather.padding
+            stats.repeats += traffic.has_repeated
+
+    def add_wait(self, seconds: float) -> None:
+        with self._lock:
+            self._stats.wait_ms += 1e3 * seconds
 
     def add_message(self, original: int, sent: int, encode_s: float) -> None:
         with self._lock:
@@ -265,12 +297,7 @@ class Counters:
     def add_quantized(self, kind: str, original: int, sent: int) -> None:
         """Add a reduction of "blockwise"."""
         with self._lock:
-            stats = self._stats
-            stats.buckets += 1
-            if kind == "reduce_scatter":
-                stats.reduce_scatter += Way(original, sent)
-            else:
-                stats.to_owners += Way(original, sent)
+            self._add_ways(kind, Way(original, sent), Way())
 
     def add_plain(self, size: int, wait_s: float) -> None:
         with self._lock:
@@ -313,7 +340,7 @@ class Counters:
 
     def state_dict(self) -> dict[str, Any]:
         totals = asdict(self.read())
-        for unsaved in ("choice", "level", "policy_ms", "uses_plugin", "outcome"):
+        for unsaved in _UNSAVED:
             del totals[unsaved]
         # A distributed checkpoint must hold every key of the fresh state that it is loaded into.
         if not totals["between_nodes"]["ring_bytes"]:

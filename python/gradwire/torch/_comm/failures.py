@@ -95,13 +95,14 @@ class Failures:
         self.note(TransportError(f"{what} has been closed"), publish=False)
         self.is_final = True
 
-    def check_progress(self, since: float) -> None:
+    def check_progress(self, since: float, needs_all_ranks: bool = False) -> None:
         """Raise CollectiveError if a wait is overdue, or is for a peer that has given up."""
         peers = self._peers
         waited = peers.idle_s(since)
         if waited > peers.timeout.total_seconds():
             raise CollectiveError(f"no progress for {waited:.1f} s")
-        if waited > POLL_S and not all(map(peers.is_connected, peers.others)) and peers.causes():
+        has_lost_one = waited > POLL_S and not all(map(peers.is_connected, peers.others))
+        if has_lost_one and (needs_all_ranks or peers.causes()):
             raise CollectiveError("a rank has closed its connections")
 
     def status(self) -> int:

@@ -148,6 +148,15 @@ class Peers:
             self._wait(lambda: self.backend.allgather(slots, slots[self.rank]))
         return gathered
 
+    def swap(self, messages: dict[int, tuple[torch.Tensor, torch.Tensor]]) -> None:
+        """Send the first tensor to each of these peers, and receive the second from it."""
+        with collective_errors():
+            works = [self.backend.recv([to], peer, 0) for peer, (_, to) in messages.items()]
+            works += [self.backend.send([sent], peer, 0) for peer, (sent, _) in messages.items()]
+            for work in works:
+                work.wait(self.timeout)
+        self.last_progress = time.monotonic()
+
     def all_true(self, value: bool) -> bool:
         return bool(self.all_gather(torch.tensor([value], device="cpu")).all())
 

@@ -30,6 +30,7 @@ class Agreements:
         """Compare before returning."""
         if not self._is_new(layout):
             return
+        self._context.backlog.settle_deferred()
         if self._context.options.spec.method:
             self._supervisor.wait(self._submit(layout))
         else:

@@ -14,6 +14,7 @@ from gradwire.torch._comm.nodes import Nodes
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, Layout, is_exchanged
 from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._session.backlog import Backlog
 from gradwire.torch._session.plain_means import PlainMeans
 from gradwire.torch._session.transfer import Transfer
 from gradwire.torch._session.tuner import Tuner
@@ -38,6 +39,7 @@ class Context:
         self.tuner = Tuner(options, self.rank, self.world)
         self.lossy: LossyReducer | None = None  #: the error-feedback state of a lossy spec
         self.plain_means = PlainMeans()
+        self.backlog = Backlog()
         self.step = 0  #: of this session, for the headers of messages
         #: Returns the step that errors name, which continues after a checkpoint.
         self.job_step: Callable[[], int | None] = partial(_steps_of, self.counters)
@@ -77,6 +79,7 @@ class Context:
         if sent := self.ring_bytes(operation, size):
             plain = sent if plain_size is None else self.ring_bytes(operation, plain_size)
             self.counters.add_between_nodes(sent, plain)
+            self.tuner.note_bytes(sent, plain)
 
     def note_time(self, transfer: Transfer) -> float:
         """Tell the tuner, and return, for how long a transfer was the oldest one in flight."""

@@ -50,6 +50,7 @@ def open_session(
     recovers: bool = False,
     scatters: bool = False,
     is_optional: bool = False,
+    may_code_on_device: bool = False,
 ) -> Session:
     """Connect the ranks, unless GRADWIRE_DISABLE is set. See ``join`` and ``Session``."""
     if is_disabled():
@@ -60,7 +61,13 @@ def open_session(
             uses_device = options.has_device_backend and options.has_free_order
             device = _only_device(arguments) if uses_device else None
             return Session(
-                options, peers, counters, recovers=recovers, uses_device=uses_device, device=device
+                options,
+                peers,
+                counters,
+                recovers=recovers,
+                uses_device=uses_device,
+                device=device,
+                may_code_on_device=may_code_on_device,
             )
     check(options := check_arguments(arguments, disabled=True))
     if momentum := max(spec.momentum for spec in options.given):

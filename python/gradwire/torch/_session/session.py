@@ -23,11 +23,14 @@ from gradwire.torch._loop.backward import mark_overflow
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.tensors import CODED, Shapes
 from gradwire.torch._session.agreements import Agreements
+from gradwire.torch._session.backlog import Backlog
 from gradwire.torch._session.checkpoint import from_slots, is_from_dcp
 from gradwire.torch._session.context import Context
 from gradwire.torch._session.feedback import Feedback
 from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
+from gradwire.torch._session.routes.device.choice import open_gpu
+from gradwire.torch._session.routes.device.route import DeviceRoute
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
 from gradwire.torch._session.routes.plain import PlainRoute
@@ -65,6 +68,8 @@ class _Connected:
         self.step = Step(context, self.supervisor)
         self.host = HostRoute(context, self.supervisor, self.agreements, self.step)
         self.shares: NodeSharesRoute | None = None
+        self.device: DeviceRoute | None = None
+        self.why_not_device = "only DDP and FSDP2 code on the device"
         if uses_device and peers.nodes.is_even and not peers.nodes.is_flat:
             self.shares = NodeSharesRoute(context, self.supervisor, self.host)
 
@@ -73,6 +78,24 @@ class _Connected:
         if self.peers.all_true(device is not None) and device is not None and self.shares:
             with collective_errors():
                 self.shares.node.connect(device)
+
+    def open_device(self, context: Context, device: torch.device | None) -> None:
+        """Add the route on the device if all ranks can take it."""
+        if isinstance(gpu := open_gpu(context.options, self.peers, device), str):
+            self.why_not_device = gpu
+            return
+        assert device is not None
+        node, self.why_not_device = self.shares and self.shares.node, ""
+        self.device = DeviceRoute(
+            context, self.supervisor, self.agreements, self.step, node, gpu, device
+        )
+        if context.options.spec.is_auto:
+            own = torch.tensor([gpu.coding_s(self.device.lane.stream.cuda_stream)], device="cpu")
+            slowest = float(self.peers.all_gather(own).max())
+            context.tuner = Tuner(
+                context.options, context.rank, context.world, device_coding_s=slowest
+            )
+        self.device.lane.connect()
 
 
 class Session:
@@ -92,6 +115,7 @@ class Session:
         is_private: bool = False,
         uses_device: bool = False,
         device: torch.device | None = None,
+        may_code_on_device: bool = False,
     ) -> None:
         """Given only a process group, the session has its errors and time-outs, and no threads.
 
@@ -100,6 +124,7 @@ class Session:
         is_private: uncompressed transfers stay off the user's process group too.
         uses_device: the group is a device backend, which may sum inside the nodes.
         device: the model's, if it is known and ``uses_device`` is set.
+        may_code_on_device: all ranks wait for a transfer at the same point, unless it is deferred.
         """
         peers, parent = (group, group.parent) if isinstance(group, Peers) else (None, group)
         nodes = None if peers is None else peers.nodes
@@ -122,7 +147,9 @@ class Session:
         else:
             self._plain = PlainRoute(context, own.supervisor, own.agreements)
             self._supervisor = own.supervisor
-            routes = [None if is_private else self._plain, own.shares, own.host]
+            if may_code_on_device:
+                self.call("loading the kernels", lambda _: own.open_device(context, device))
+            routes = [None if is_private else self._plain, own.device, own.shares, own.host]
         self._routes = [route for route in routes if route is not None]
         self.feedback = Feedback(context, own.supervisor if own else None)
         # Inside a node the device backend is faster, and between nodes the plugin sends less.
@@ -149,9 +176,10 @@ class Session:
         if self._connected is not None and not self.options.spec.is_auto:
             self._connected.step.code_only_if_slow()
 
-    def share_notice(self, notice: NoGainNotice) -> None:
-        """Let "auto" advise against compression only if it gains in none of a model's groups."""
+    def share(self, notice: NoGainNotice, backlog: Backlog) -> None:
+        """Join a model's other sessions. "auto" advises against compression only if none gains."""
         self._context.tuner.report_to(notice)
+        self._context.backlog = backlog
 
     def assume_no_copies(self) -> None:
         """Promise that no rank outside the model's mesh holds the same parameters."""
@@ -203,6 +231,7 @@ class Session:
         average: Average = False,
         done: Done | None = None,
         shards: Shards | None = None,
+        is_deferred: bool = False,
     ) -> Transfer:
         """Begin the layout's operation, whose failure ``wait`` raises.
 
@@ -210,12 +239,14 @@ class Session:
         output: of a reduce-scatter; the other results are in ``source``.
         average: selects the sum, the mean or another scale; see ``Average``.
         done: called on any thread once the transfer has ended.
+        is_deferred: a rank may wait for it alone.
         """
         if isinstance(source, torch.Tensor) and self._may_use_host():
             _refuse_capture(source, self.options.spec.text)
         operands = Operands(source, output, average, shards)
         layout = self._lossless_if_needed(layout)
         transfer = Transfer(self._context.place(layout), layout, done)
+        transfer.is_deferred = is_deferred
         with self._supervisor.opening(transfer) as is_open:
             if is_open:
                 self.feedback.finish_loading()
@@ -297,6 +328,9 @@ class Session:
         if (own := self._connected) is None:
             self._plain.once_idle(count)
             return end
+        if own.device is not None:
+            with contextlib.suppress(GradwireError):  # It has ended the transfers, and this step.
+                self._context.backlog.settle_all_of(own.device)
         begin = own.step.end(end)
         with own.supervisor.opening(end) as is_open:
             if is_open:
@@ -316,12 +350,15 @@ class Session:
             mark_overflow(gradients)
         return end.outcome
 
-    def wait(self, work: Pending) -> None:
+    def wait(self, work: Pending, *, is_alone: bool = False) -> None:
         """Block until the work has ended on this rank, and raise its error if it has one.
 
         With node shares this also gathers the result, so all ranks of the node must call it. A
         failure on another rank may show only in ``settle`` or at the end of the step.
+
+        is_alone: the other ranks may not wait for this deferred transfer here.
         """
+        self._context.backlog.settle(work, is_alone=is_alone)
         self._supervisor.wait(work)
         if not isinstance(work, Transfer):
             return
@@ -337,6 +374,8 @@ class Session:
             for each in {layout, layout._replace(is_split=own.shares is not None)}:
                 own.agreements.forget(each)
                 own.host.forget(each)
+                if own.device is not None:
+                    own.device.forget(each)
 
     # --- small collectives ------------------------------------------------------------------------
 
@@ -415,6 +454,8 @@ class Session:
         own.supervisor.close()  # This comes first, so that no share of an aborted sum is sent.
         if own.shares is not None:
             own.shares.node.close(has_failed=is_cut_short)
+        if own.device is not None:
+            own.device.close()
         own.step.close()
         if self._context.lossy is not None:
             self._context.lossy.close()
@@ -424,7 +465,18 @@ class Session:
     def stats(self) -> Stats:
         """Return the totals of this rank so far."""
         totals = replace(self.counters.read(), uses_plugin=self.options.uses_plugin)
+        totals.route, totals.why_not_device = self.route
         return self._context.tuner.describe(totals)
+
+    @property
+    def route(self) -> tuple[str, str]:
+        """``Stats.route`` and ``Stats.why_not_device``."""
+        if (own := self._connected) is None:
+            name = "plain" if self._blockwise is None else "blockwise"
+            return name, f"the kernels do not run the spec {self.options.spec.text!r}"
+        if not self._context.tuner.spec.method:
+            return "plain", own.why_not_device
+        return "host" if own.device is None else "device", own.why_not_device
 
     def specs_of(self, layout: Layout) -> list[str]:
         """Return the lossless spec that each tensor of a layout now gets."""
@@ -463,7 +515,7 @@ class Session:
 def _refuse_capture(tensor: torch.Tensor, spec: str) -> None:
     if _compat.has_streams(tensor) and _compat.is_capturing(tensor):
         raise ArgumentError(
-            f"spec {spec!r} cannot be captured in a device graph, because it codes on the host in "
+            f"spec {spec!r} cannot be captured in a device graph, because it needs the host in "
             "every step. Capture the model without its collectives, as torch.compile and "
             "make_graphed_callables do, or use `gradwire nccl` instead"
         )

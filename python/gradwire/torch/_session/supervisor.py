@@ -32,6 +32,11 @@ Result = TypeVar("Result")
 _CONTROL = Window(2**16, 2**16)
 
 
+def _pause_s(work: Pending) -> float:
+    """It prolongs a wait by under 1 %, beyond the system's shortest sleep."""
+    return min(2e-5 + (time.monotonic() - work.began) / 256, 0.01)
+
+
 class Supervisor:
     def __init__(self, context: Context, peers: Peers, *, recovers: bool) -> None:
         self.peers, self.recovers = peers, recovers
@@ -39,7 +44,7 @@ class Supervisor:
         self.engine = Engine(peers, context.options.link.window(), context.options.threads)
         self.staging = Staging(self.engine.submit)
         self.where = "before the first exchange"  #: what the caller's thread is waiting for
-        self.on_abort: Job = lambda: None
+        self.on_abort: list[Job] = []
         self._context, self._watch = context, Watch(self._check_open)
         self._closers = [finalizers.register(self, own.close) for own in (self.engine, self._watch)]
         self._lock = threading.Lock()
@@ -90,6 +95,19 @@ class Supervisor:
         if work.error is not None:
             raise work.error
         self._is_settled = work.is_barrier
+
+    def await_event(self, event: torch.Event, where: str, *, needs_all: bool) -> None:
+        """Wait for a device. It polls, because the event never comes if a peer has failed."""
+        if event.query():
+            return
+        with self.opening(work := Pending(where)) as is_open:
+            work.stage, work.needs_all_ranks = Stage.EXCHANGING, needs_all
+            self.watch(work)
+            while is_open and not work.ended.wait(_pause_s(work)):
+                if event.query():
+                    self._end(work)
+        if work.error is not None:
+            raise work.error
 
     def maximum(self, numbers: Sequence[int]) -> list[int]:
         work, result = Pending(self.where), list[int]()
@@ -176,10 +194,13 @@ class Supervisor:
         self.peers.last_progress = time.monotonic()
         work.stage = Stage.DELIVERED
         if self.error is None:
-            with self._lock:
-                if work in self._open:
-                    self._open.remove(work)
-            work.end()
+            self._end(work)
+
+    def _end(self, work: Pending) -> None:
+        with self._lock:
+            if work in self._open:
+                self._open.remove(work)
+        work.end()
 
     def fail_step(self) -> None:
         """Fail the open work of a step that all ranks have ended in order."""
@@ -190,7 +211,8 @@ class Supervisor:
         """Give up the group for good."""
         self.failures.abort(error, self.where if where is None else where)
         self._fail_open()
-        self.on_abort()
+        for job in self.on_abort:
+            job()
 
     def abort_later(self, work: Pending, error: Exception) -> None:
         """Abort on the communication thread, because a backend's own thread must not block."""
@@ -208,7 +230,7 @@ class Supervisor:
         elif awaited:
             since, oldest = min(awaited, key=lambda pair: pair[0])
             try:
-                self.failures.check_progress(since)
+                self.failures.check_progress(since, any(w.needs_all_ranks for _, w in awaited))
             except CollectiveError as error:
                 self.abort(CollectiveError(f"{error} ({oldest.stage.value})"), oldest.where)
         return bool(awaited)

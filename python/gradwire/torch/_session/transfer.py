@@ -17,19 +17,21 @@ from gradwire.torch._layout import Layout
 
 #: Returns the elementwise maximum over all ranks.
 Maximum = Callable[[list[int]], list[int]]
+#: Divides values in place.
+Divide = Callable[[torch.Tensor, int], object]
 
 
 class Scale(NamedTuple):
     """Makes a mean as DDP does, by scaling each rank's values before they are summed."""
 
     divisor: int
-    #: Scales values in place. If it is None, they are multiplied by 1 / divisor, which an exchange
-    #: can do while it decodes if the divisor is the world size.
-    function: Callable[[torch.Tensor], object] | None = None
+    #: Scales values in place, given a way to divide. If it is None, they are multiplied by
+    #: 1 / divisor, which an exchange can do while it decodes if the divisor is the world size.
+    function: Callable[[torch.Tensor, Divide], object] | None = None
 
     def apply(self, values: torch.Tensor) -> None:
         if self.function is not None:
-            self.function(values)
+            self.function(values, torch.Tensor.div_)
         elif values.layout != torch.strided:
             values.div_(self.divisor)
         elif values.is_floating_point() or values.is_complex():
@@ -73,6 +75,7 @@ class Pending:
         #: The time-out counts from here. Work that nobody waits for has none.
         self.awaited_since = None if done is None else self.began
         self.error: Exception | None = None
+        self.needs_all_ranks = False  #: None may leave before it ends, so a lost one is an error.
         self.is_barrier = False  #: it ends only once all ranks have come this far
         self.ended = Latch()
         self._done, self._once = done, threading.Lock()
@@ -116,6 +119,7 @@ class Transfer(Pending):
         super().__init__(where, done)
         self.layout = layout
         self.is_timed_on_device = False
+        self.is_deferred = False  #: One rank may wait for it where the others do not.
         self.is_scattered = False  #: The result is in ``Shards.output`` and not in the source.
         #: Gathers the node's shares of the result. ``Session.wait`` calls it on its own thread.
         self.gather: Callable[[], torch.Stream] | None = None

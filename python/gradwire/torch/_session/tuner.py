@@ -38,14 +38,26 @@ class Tuner:
     """Its attributes are the same on all ranks, and change only between steps."""
 
     def __init__(
-        self, options: Options, rank: int, world: int, lossy: _core.LossyState | None = None
+        self,
+        options: Options,
+        rank: int,
+        world: int,
+        lossy: _core.LossyState | None = None,
+        *,
+        device_coding_s: float | None = None,
     ) -> None:
-        """A lossy state that has a policy runs it itself, and this object only reports on it."""
+        """A lossy state that has a policy runs it itself, and this object only reports on it.
+
+        device_coding_s: the seconds for a byte, if a device codes.
+        """
         self._options, self._rank, self._lossy = options, rank, lossy
-        self._names = options.spec.candidates(options.order == "gloo" or world == 1)
+        is_plain_first = options.order == "gloo" or world == 1 or device_coding_s is not None
+        self._names = options.spec.candidates(is_plain_first)
         self._specs = [parse_spec(text) for text in self._names]
         is_planned = options.spec.is_auto and world > 1
-        self._planner = _make_planner(options, self._names, world) if is_planned else None
+        self._planner = (
+            _make_planner(options, self._names, world, device_coding_s) if is_planned else None
+        )
         self._status: _core.PolicyStatus | None = None
         self._times: deque[float] = deque(maxlen=_KEPT_TIMES)  # since the last decision
         self._ended: float | None = None
@@ -105,7 +117,7 @@ class Tuner:
 
     def offer(self, layout: Layout, buffer: torch.Tensor, route: str) -> None:
         """Let "auto" sample a bucket before its exchange, in a step that ``wants_gradients``."""
-        assert self._planner is not None
+        assert isinstance(self._planner, _core.Planner)
         dtype, data = parse_dtype(buffer.dtype), buffer.cpu().view(torch.uint8).numpy()
         self._planner.observe(layout.label, dtype, layout.tensors, data, _core.Route[route])
 
@@ -131,6 +143,11 @@ class Tuner:
         self._busy_s += seconds
         if came >= self._last_came:  # buckets that go side by side may end in another order
             self._last_came, self._last_s = came, seconds
+
+    def note_bytes(self, sent: int, plain: int) -> None:
+        """Count what has left the node, and what would have in plain training."""
+        if isinstance(self._planner, _core.DevicePlanner):
+            self._planner.note_bytes(sent, plain)
 
     # --- at its end -------------------------------------------------------------------------------
 
@@ -170,7 +187,8 @@ class Tuner:
     def _follow_policy(self) -> None:
         if (planner := self._planner) is not None:
             self.spec = self._specs[planner.candidate]
-            self.wants_gradients, self.decides = planner.wants_gradients, planner.decides
+            self.wants_gradients = isinstance(planner, _core.Planner) and planner.wants_gradients
+            self.decides = planner.decides
             self._status = planner.status()
         elif self._lossy is not None:
             is_plain = self._lossy.is_plain and not self._options.is_hierarchical
@@ -179,9 +197,13 @@ class Tuner:
         self.is_measuring = self._status is not None and self._status.is_measuring
 
 
-def _make_planner(options: Options, names: list[str], world: int) -> _core.Planner:
+def _make_planner(
+    options: Options, names: list[str], world: int, device_coding_s: float | None
+) -> _core.Planner | _core.DevicePlanner:
     link, settings = options.link, _core.PlannerOptions()
     settings.names, settings.world, settings.every = names, world, options.spec.every
+    if device_coding_s is not None:
+        return _core.DevicePlanner(settings, device_coding_s)
     settings.plans_tensors = False  # A plan by tensor has never been measured to be faster.
     if link.is_slow and not options.has_device_backend:  # which may have a faster network
         settings.guess = 1 if link.level == 0 else 2

@@ -16,23 +16,25 @@ from typing import Any
 import torch
 
 from gradwire.torch import _compat
-from gradwire.torch._session.transfer import Maximum, Scale
+from gradwire.torch._session.transfer import Divide, Maximum, Scale
 
 #: The scale of a step's buckets, given their parameters and a collective.
 StepScale = Callable[[Sequence[Any], Maximum], Scale]
 
 
-def _scale(divisor: int, divided: frozenset[int], parameters: Sequence[Any], buffer: Any) -> None:
+def _scale(
+    divisor: int, divided: frozenset[int], parameters: Sequence[Any], buffer: Any, divide: Divide
+) -> None:
     """divided: ids of the parameters that DDP divides."""
     is_divided = [id(parameter) in divided for parameter in parameters]
     if buffer.layout != torch.strided or (is_divided and all(is_divided)):
-        buffer.div_(divisor)
+        divide(buffer, divisor)
     elif any(is_divided):
         sizes = [parameter.numel() for parameter in parameters]
         width = buffer.numel() // max(sum(sizes), 1)  # 2 for complex parameters
         parts = buffer.split([width * size for size in sizes])
         for part, parameter in zip(parts, parameters, strict=True):
-            _scale(divisor, divided, [parameter], part)
+            _scale(divisor, divided, [parameter], part, divide)
     elif buffer.is_floating_point() or buffer.is_complex():
         buffer.mul_(1.0 / divisor)
 

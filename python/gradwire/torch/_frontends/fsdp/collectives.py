@@ -19,6 +19,7 @@ from gradwire.torch._frontends.fsdp.lossy import LossyHop
 from gradwire.torch._frontends.fsdp.overlap import InFlight, Overlap
 from gradwire.torch._layout import ALL_GATHER, Layout, Operator
 from gradwire.torch._loop.reducer import LossyReducer
+from gradwire.torch._session.backlog import Backlog
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.session import Session
@@ -46,7 +47,7 @@ class Collectives:
         self._kind = kind
         self.counters = Counters()
         self.sessions: dict[Ranks, Session] = {}
-        self.first: Session | None = None
+        self.opened: list[Session] = []  #: They keep their statistics after ``close``.
         self.hops: dict[Ranks, LossyHop] = {}
         self.overlap = Overlap(self.wait)
         self.detachers: list[Callable[[], object]] = []  # which must not keep the model alive
@@ -103,6 +104,8 @@ class Collectives:
         op: Operator,
         plain: Plain,
         shards: Shards | None = None,
+        *,
+        is_deferred: bool = False,
     ) -> InFlight | None:
         """Start a reduction in the session, or run ``plain`` uncompressed and return None."""
         session = self.session_for(group, layout, source)
@@ -113,16 +116,23 @@ class Collectives:
             source.mul_(_compat.premultiplier(op))
             op = dist.ReduceOp.SUM
         if session is not None:
-            transfer = session.start(layout, source, output, average=_is_average(op), shards=shards)
+            transfer = session.start(
+                layout,
+                source,
+                output,
+                average=_is_average(op),
+                shards=shards,
+                is_deferred=is_deferred,
+            )
             return InFlight(session, transfer)
         with self._bypassing(group, layout, source):
             plain(output, source, group, op)
         return None
 
-    def wait(self, pending: InFlight | None) -> None:
+    def wait(self, pending: InFlight | None, is_alone: bool = False) -> None:
         if pending is not None:
             with self.failing_together():
-                pending.session.wait(pending.transfer)
+                pending.session.wait(pending.transfer, is_alone=is_alone)
 
     def begin_reduction(self, lossy_ranks: Ranks, names: Sequence[str]) -> Sequence[str]:
         """Return those of the names that are to take the lossy hop, if there is one."""
@@ -194,12 +204,12 @@ class Collectives:
         inside = [session for session in self.sessions.values() if not session.spans_nodes]
         for session in inside if len(inside) < len(self.sessions) else ():
             session.code_only_if_slow()
-        notice = NoGainNotice()
+        notice, backlog = NoGainNotice(), Backlog()
         for session in self.sessions.values():
-            session.share_notice(notice)
-        self.first = next(iter(self.sessions.values()), None)
-        if self.first is not None:
-            return self.first.options
+            session.share(notice, backlog)
+        self.opened = list(self.sessions.values())
+        if self.opened:
+            return self.opened[0].options
         options = check_arguments(arguments)
         check(options)
         return options
@@ -213,6 +223,7 @@ class Collectives:
             counters=self.counters,
             scatters=True,
             is_optional=True,
+            may_code_on_device=self._kind != "FSDP1",
         )
         session.set_error_hint(ERROR_HINT)
 

@@ -3,7 +3,8 @@
 FSDP2 expects a result when its collective returns. It gets negative zeros, which it stores in
 ``.grad`` or adds to it without changing a bit, and the real result is added when it has arrived.
 Until then the gradient has a class that waits for the result on any access, so nobody can read or
-change it too early. One rank may do that alone, so waiting must never start a collective.
+change it too early. One rank may do that alone, so waiting must never start a collective on
+the user's group.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ class Reduction:
 class Overlap:
     """Transfers start at the same points on all ranks; only additions depend on timing."""
 
-    def __init__(self, wait: Callable[[InFlight | None], None]) -> None:
+    def __init__(self, wait: Callable[[InFlight | None, bool], None]) -> None:
+        """wait: is also told whether this rank may be the only one that waits here."""
         self._wait = wait
         self._queue: deque[Reduction] = deque()
         self._streams: set[torch.Stream] = set()
@@ -88,7 +90,7 @@ class Overlap:
         """Complete all gradients, or those up to ``last``, as seen from the current stream."""
         with self._lock:
             while self._queue if last is None else last in self._queue:
-                self._deliver()
+                self._deliver(is_alone=last is not None)
             for stream in self._streams:
                 torch.accelerator.current_stream(stream.device).wait_stream(stream)
             if last is None:
@@ -111,10 +113,10 @@ class Overlap:
             delattr(gradient, _COMPLETE)
         return reduction
 
-    def _deliver(self) -> None:
+    def _deliver(self, *, is_alone: bool = False) -> None:
         first = self._queue[0]
         with first.on_stream(), torch.no_grad():
-            self._wait(first.pending)
+            self._wait(first.pending, is_alone)
             result = first.select(self._release().result)
             if first.divisor not in (None, 1):
                 result.div_(first.divisor)

@@ -30,10 +30,14 @@ class ShardedState(Reporting, LossyControls, NotPickled):
 
     def stats(self) -> Stats:
         """Return the totals of this rank; a step is a backward pass that reduced gradients."""
-        first = self._collectives.first
-        totals = self._counters.read() if first is None else first.stats()
-        sessions = self._collectives.sessions.values()
+        sessions = self._collectives.opened
+        totals = sessions[0].stats() if sessions else self._counters.read()
         totals.uses_plugin |= any(session.options.uses_plugin for session in sessions)
+        order = ["device", "host", "blockwise", "plain"]
+        routes = sorted((s.route for s in sessions), key=lambda r: (order.index(r[0]), bool(r[1])))
+        totals.route, totals.why_not_device = (
+            routes[0] if routes else ("plain", "no rank has peers")
+        )
         return totals
 
     def state_dict(self) -> dict[str, Any]:

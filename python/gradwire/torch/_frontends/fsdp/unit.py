@@ -189,7 +189,8 @@ class Unit:
             self._reduce_unsharded(layout, output_tensor, input_tensor, group, op, defers)
             return
         result = torch.empty_like(output_tensor) if defers else output_tensor
-        pending = state.reduce(layout, result, input_tensor, group, op, self._plain.reduce_scatter)
+        plain = self._plain.reduce_scatter
+        pending = state.reduce(layout, result, input_tensor, group, op, plain, is_deferred=defers)
         if defers:
             self._deferred = Reduction(result, pending, is_reduce_scatter=True)
             self._deferred.replace(output_tensor)
@@ -249,8 +250,10 @@ class Unit:
         session = state.session_for(group, layout, shard)
         defers = self._defers and session is not None and len(layout.tensors) == len(self._reduced)
         result = shard.clone() if defers else shard
-        pending = state.reduce(layout, result, result, group, op, _compat.all_reduce)
-        if defers and pending is not None and pending.transfer.gather is None:
+        pending = state.reduce(
+            layout, result, result, group, op, _compat.all_reduce, is_deferred=defers
+        )
+        if defers and pending is not None and not pending.transfer.layout.is_split:
             self._deferred = Reduction(result, pending, is_reduce_scatter=False)
             self._deferred.replace(shard)
         else:  # where a node gathers the result, all its ranks have to wait at the same point

@@ -101,11 +101,14 @@ class NodeGroup:
         if layout.operation == REDUCE_SCATTER:
             rows = source.view(len(self._order), -1)
             return self._scatter(torch.cat([rows[rank] for rank in self._order])), None
-        padding = -len(source) % self._size
-        padded = torch.cat([source, source.new_zeros(padding)]) if padding else source
-        share = self._scatter(padded)
+        if padding := -len(source) % self._size:
+            share = self._scatter(torch.cat([source, source.new_zeros(padding)]))
+        else:
+            share = source.view(self._size, -1)[self._nodes.position]
+            self._group._reduce_scatter_base(share, source).wait()
 
         def gather() -> None:
+            padded = source.new_empty(len(source) + padding) if padding else source
             self._group._allgather_base(padded, share).wait()
             if padding:
                 source.copy_(padded[:-padding])

@@ -28,7 +28,7 @@ class NodeSharesRoute:
     def __init__(self, context: Context, supervisor: Supervisor, host: HostRoute) -> None:
         self._context, self._supervisor, self._host = context, supervisor, host
         self.node = NodeGroup(supervisor.peers)
-        supervisor.on_abort = partial(self.node.close, has_failed=True)
+        supervisor.on_abort.append(partial(self.node.close, has_failed=True))
         threads.finalize(self, self.node.close)  # PyTorch's destructor would abort the group.
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
