@@ -212,6 +212,20 @@ if(GRADWIRE_NCCL)
   gradwire_warnings(gradwire_bench_traces)
 endif()
 
+# `make bench-gpu` installs these wheels.
+set(gradwire_nvcomp ${PROJECT_SOURCE_DIR}/build/nvidia/nvidia/libnvcomp)
+set(gradwire_cudart ${PROJECT_SOURCE_DIR}/build/nvcc/nvidia/cu13)
+if(EXISTS ${gradwire_nvcomp})
+  add_executable(gpu_kernels_bench EXCLUDE_FROM_ALL bench/gpu/kernels.cc)
+  target_include_directories(gpu_kernels_bench SYSTEM PRIVATE ${gradwire_nvcomp}/include
+                             ${gradwire_cudart}/include ${gradwire_nvcomp}/../cu13/include)
+  target_link_libraries(
+    gpu_kernels_bench PRIVATE gradwire::gradwire gradwire_internal
+                              ${gradwire_nvcomp}/lib64/libnvcomp.so.6
+                              ${gradwire_cudart}/lib/libcudart_static.a rt)
+  gradwire_warnings(gpu_kernels_bench)
+endif()
+
 # The simulator replaces parts of the C library, as the sanitizers do, so they exclude each other.
 if(GRADWIRE_NCCL AND NOT GRADWIRE_SANITIZE)
   file(GLOB gradwire_simulator_sources CONFIGURE_DEPENDS tests/simulator/*.cc)

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
 # scripts/cuda_program.sh SOURCE NODES RANKS_PER_NODE builds a program that uses
 # gradwire/cuda.h, and runs its ranks as the hosts of a cluster, over loopback. They run on the
-# stand-in, or with GRADWIRE_TEST_DEVICE=cuda all on the first real GPU. It needs no Python to run.
+# stand-in, or with GRADWIRE_TEST_DEVICE=cuda all on the first real GPU.
+# It needs `make build` and `scripts/setup.sh gpu`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source=$1 nodes=$2 per_node=$3
-# NVIDIA's wheels have no links without a version.
-cuda=$PWD/build/nvcc/nvidia/cu13
-nccl=${NCCL_HOME:-$PWD/build/nccl/2.32.7/nvidia/nccl}
-[ -d "$nccl" ] || scripts/setup_nccl.sh 2.32.7
+cuda=$PWD/build/nvcc/nvidia/cu13 nccl=$PWD/build/nvidia/nvidia/nccl
 program=build/cuda-programs/$(basename "${source%.*}")
 mkdir -p "${program%/*}"
-includes=(-std=c++20 -O2 -Iinclude -Isrc -isystem "$cuda/include" -isystem "$nccl/include")
+includes=(-std=c++20 -O2 -Iinclude -Isrc -isystem "$cuda/include" -isystem "$nccl/include"
+  -isystem build/nvidia/nvidia/cu13/include)
 libraries=(build/release/libgradwire.a -lzstd -lgtest_main -lgtest "$nccl/lib/libnccl.so.2"
   "$cuda/lib/libcudart.so.13" "-Wl,-rpath,$nccl/lib:$cuda/lib")
 export NCCL_SOCKET_IFNAME=lo NCCL_RAS_ENABLE=0 WORLD_SIZE=$((nodes * per_node)) LOCAL_RANK=0

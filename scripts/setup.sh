@@ -3,6 +3,7 @@
 # It returns at once if there is nothing to do, so every make target calls it.
 #   demo           the Python extension's build tools and PyTorch; every group includes these
 #   test, lint     what `make test` and `make lint` need, with nvcc (the default is both)
+#   gpu            NCCL and nvCOMP, for the C++ programs of `make test-gpu` and `make bench-gpu`
 #   papers         MPI, unless one is on the PATH, and Fashion-MNIST, for `make papers`
 #   wheel          bubblewrap and qemu, for `make test-wheel`
 #   integrations   the third-party packages of tests/integrations
@@ -41,6 +42,7 @@ optional=(cmake ninja-build make ccache)
 required=() # These are the programs and data that are the point of a group.
 desired=()  # A group does much less without these, so each run tries to install them.
 extras=(torch)
+gpu=
 
 # Debian's own MPI has an mpicxx even if its headers are not installed.
 has_mpi() {
@@ -63,7 +65,8 @@ for group in "$@"; do
   case $group in
     demo) optional+=(iproute2) ;;
     test) extras+=(test) optional+=(dataset-fashion-mnist iproute2 nftables openssl pkgconf strace valgrind zstd) ;;
-    lint) extras+=(test lint) optional+=(libbenchmark-dev) ;;
+    lint) extras+=(test lint) optional+=(libbenchmark-dev) gpu=1 ;;
+    gpu) extras+=(test) gpu=1 ;;
     papers)
       optional+=(dataset-fashion-mnist)
       has_mpi || desired+=(libopenmpi-dev openmpi-bin)
@@ -260,7 +263,15 @@ if [[ " ${extras[*]} " = *" test "* && $(uname -m) =~ ^(x86_64|aarch64)$ ]] &&
   [ ! -d "build/nvcc/nvidia_cuda_nvcc-$nvcc.dist-info" ]; then
   echo "setup: installing nvcc into build/nvcc"
   rm -rf build/nvcc
-  "${install[@]}" --target build/nvcc "nvidia-cuda-nvcc==$nvcc" nvidia-cuda-cccl # for nccl.h
+  "${install[@]}" --target build/nvcc "nvidia-cuda-nvcc==$nvcc"
+fi
+
+nvidia=(nvidia-nccl-cu13==2.32.7 nvidia-libnvcomp-cu13==6.0.0.12 nvidia-cuda-cccl)
+if [ -n "$gpu" ] && [ "$(cat build/nvidia/.setup 2>/dev/null)" != "${nvidia[*]}" ]; then
+  echo "setup: installing NCCL and nvCOMP into build/nvidia"
+  rm -rf build/nvidia
+  "${install[@]}" --no-deps --target build/nvidia "${nvidia[@]}"
+  printf '%s' "${nvidia[*]}" >build/nvidia/.setup
 fi
 
 # Beside .venv, where Accelerate and the Trainer would import it at every start.

@@ -1,13 +1,28 @@
 #!/usr/bin/env bash
-# scripts/test_gpu.sh [TYPE] runs the scenarios of the simulated accelerator on real devices of that
-# type (default: cuda, which is also ROCm's name) with their own backend, such as NCCL. On NVIDIA's
-# devices the doctor also compares NCCL's results with and without the plugin. GPU_PYTHON names
-# another interpreter than that of .venv.
+# scripts/test_gpu.sh [TYPE] tests on real devices of that type (default: cuda, which is also ROCm's
+# name). One of NVIDIA's suffices for the kernels, gradwire::cuda and the route through them, whose
+# ranks pose as hosts. With two or more, it also runs the scenarios of the simulated accelerator on
+# the devices' own backend, and the doctor's comparison of NCCL's results with and without the plugin.
+# GPU_PYTHON names another interpreter than that of .venv.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export GRADWIRE_TEST_DEVICE=${1:-cuda} OMP_NUM_THREADS=1
 export GRADWIRE_TEST_TIERS=quick,slow,exhaustive
 python=${GPU_PYTHON:-.venv/bin/python}
+
+if [ "$GRADWIRE_TEST_DEVICE" = cuda ] && [ -z "${CUDA_ON_CPU:-}" ] && nvidia-smi -L 2>/dev/null; then
+  scripts/setup.sh gpu
+  scripts/build.sh release gradwire_tests
+  build/release/tests/gradwire_tests --gtest_brief=1 --gtest_filter='Device*'
+  for layout in '2 1' '3 1' '2 2'; do scripts/cuda_program.sh tests/cuda/collectives_test.cc $layout; done
+  scripts/cuda_program.sh examples/cuda_train/train.cu 2 1
+  NCCL_SOCKET_IFNAME=lo GLOO_SOCKET_IFNAME=lo CUBLAS_WORKSPACE_CONFIG=:4096:8 \
+    "$python" -m pytest --noconftest tests/cuda/test_device_{messages,route}.py
+  if [ "$(nvidia-smi -L | wc -l)" = 1 ]; then
+    echo "test-gpu: the kernels have passed. The scenarios of the other routes need two GPUs."
+    exit 0
+  fi
+fi
 
 "$python" - <<'PYTHON'
 import os

@@ -30,6 +30,8 @@ OTHER_CPU = "_avx2.h" if platform.machine() == "aarch64" else "_neon.h"  # does 
 CHECKED_ALONE = (
     "_fuzz.cc",
     "checkpoint_rank.cc",
+    "collectives_test.cc",
+    "stand_in.h",
     "faulty_saves.cc",
     "few_statistics.cc",
     "run_loops.cc",
@@ -50,6 +52,7 @@ def compiler_flags() -> list[str]:
     if (torch := find_spec("torch")) and torch.origin:  # for testbed/accelerator and LibTorch
         headers = Path(torch.origin).with_name("include")
         system += [str(headers), str(headers / "torch/csrc/api/include")]
+    system += map(str, sorted(ROOT.glob("build/nv*/nvidia/*/include")))  # CUDA, NCCL and nvCOMP
     if shutil.which("mpicxx"):
         system += re.findall(r"-I(\S+)", subprocess.getoutput("mpicxx -show"))
     return [

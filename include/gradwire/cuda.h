@@ -73,8 +73,8 @@ class NcclCommunicator final : public Nccl {
   void group_start() const override { detail::check(ncclGroupStart(), comm_); }
   void group_end() const override { detail::check(ncclGroupEnd(), comm_); }
 
-  void swap(int peer, const void* send, std::size_t send_bytes, void* receive,
-            std::size_t receive_bytes, cudaStream_t stream) const override {
+  void send_and_receive(int peer, const void* send, std::size_t send_bytes, void* receive,
+                        std::size_t receive_bytes, cudaStream_t stream) const override {
     detail::check(ncclSend(send, send_bytes, ncclUint8, peer, comm_, stream), comm_);
     detail::check(ncclRecv(receive, receive_bytes, ncclUint8, peer, comm_, stream), comm_);
   }
@@ -151,9 +151,12 @@ class Overlap {
   }
   Overlap(const Overlap&) = delete;
   Overlap& operator=(const Overlap&) = delete;
+  Overlap(Overlap&&) = delete;
+  Overlap& operator=(Overlap&&) = delete;
 
   /// It finishes the calls, unless an exception is leaving the scope.
-  ~Overlap() noexcept(false) {  // NOLINT(bugprone-exception-escape)
+  // NOLINTNEXTLINE(bugprone-exception-escape,bugprone-unsafe-to-allow-exceptions)
+  ~Overlap() noexcept(false) {
     if (is_open_) detail::end_overlap(handle_, std::uncaught_exceptions() == exceptions_);
   }
 

@@ -27,13 +27,13 @@ enum class Collective : std::uint8_t { all_reduce, reduce_scatter, all_gather };
 enum class Reduction : std::uint8_t { sum, average };
 
 struct Call {
-  Collective collective;
-  const void* send;
-  void* receive;
-  std::size_t count;
-  DType dtype;
-  Reduction reduction;
-  CUstream_st* stream;
+  Collective collective = Collective::all_reduce;
+  const void* send = nullptr;
+  void* receive = nullptr;
+  std::size_t count = 0;
+  DType dtype = DType::f32;
+  Reduction reduction = Reduction::sum;
+  CUstream_st* stream = nullptr;
 };
 
 /// A communicator. The program compiles these calls, so the library needs no NCCL of its own.
@@ -42,6 +42,8 @@ class Nccl {
   Nccl() = default;
   Nccl(const Nccl&) = delete;
   Nccl& operator=(const Nccl&) = delete;
+  Nccl(Nccl&&) = delete;
+  Nccl& operator=(Nccl&&) = delete;
   virtual ~Nccl() = default;
 
   virtual int rank() const = 0;
@@ -57,8 +59,8 @@ class Nccl {
   virtual void run(const Call& call) const = 0;
   virtual void group_start() const = 0;
   virtual void group_end() const = 0;
-  virtual void swap(int peer, const void* send, std::size_t send_bytes, void* receive,
-                    std::size_t receive_bytes, CUstream_st* stream) const = 0;
+  virtual void send_and_receive(int peer, const void* send, std::size_t send_bytes, void* receive,
+                                std::size_t receive_bytes, CUstream_st* stream) const = 0;
 };
 
 struct Handle {

@@ -21,9 +21,18 @@ constexpr std::size_t kMostSeries = 4096;
 /// What the ranks tell each other at set-up.
 struct Introduction {
   NodeIdentity identity;
-  u64 has_come;
-  std::array<char, 224> problem;
+  u64 has_come = 0;
+  std::array<char, 224> problem{};
 };
+
+cuda::detail::Call part_of(cuda::detail::Call call, Collective collective, Address send,
+                           Address receive, std::size_t count) {
+  call.collective = collective;
+  call.send = pointer_to(send);
+  call.receive = pointer_to(receive);
+  call.count = count;
+  return call;
+}
 
 }  // namespace
 
@@ -133,10 +142,6 @@ Request Communicator::sum_in_node(OpenCall& open) {
   const std::size_t width = element_size(call.dtype);
   const Address send = address_of(call.send);
   const Address receive = address_of(call.receive);
-  const auto part = [&](Collective collective, Address from, Address to, std::size_t count) {
-    return Call{collective, pointer_to(from), pointer_to(to), count,
-                call.dtype, call.reduction,   call.stream};
-  };
   Request request{
       .dtype = call.dtype,
       .input = send,
@@ -165,17 +170,17 @@ Request Communicator::sum_in_node(OpenCall& open) {
     request.input = open.node_sums.emplace(*device_, nodes_ * shard, stream_).address();
     node_->group_start();
     for (std::size_t node = 0; node < nodes_; ++node)
-      node_->run(part(call.collective, send + node * node_size_ * shard,
-                      request.input + node * shard, call.count));
+      node_->run(part_of(call, call.collective, send + node * node_size_ * shard,
+                         request.input + node * shard, call.count));
     node_->group_end();
   } else if (node_) {
     request.count /= node_size_;
     request.input = request.output += position_ * request.count * width;
-    node_->run(part(Collective::reduce_scatter, send, request.output, request.count));
+    node_->run(part_of(call, Collective::reduce_scatter, send, request.output, request.count));
     const std::size_t shared = request.count * node_size_;
     if (shared < call.count)
-      all_->run(part(call.collective, send + shared * width, receive + shared * width,
-                     call.count - shared));
+      all_->run(part_of(call, call.collective, send + shared * width, receive + shared * width,
+                        call.count - shared));
   }
   return request;
 }
@@ -188,8 +193,7 @@ void Communicator::gather_in_node(const Call& call) const {
   node_->group_start();
   for (std::size_t node = 0; node < (is_all_reduce ? 1 : nodes_); ++node) {
     const Address shards = address_of(call.receive) + node * node_size_ * shard;
-    node_->run({Collective::all_gather, pointer_to(shards + position_ * shard), pointer_to(shards),
-                count, call.dtype, Reduction::sum, call.stream});
+    node_->run(part_of(call, Collective::all_gather, shards + position_ * shard, shards, count));
   }
   node_->group_end();
 }
@@ -204,10 +208,10 @@ void Communicator::queue(Exchange& exchange) {
   while (const std::optional<Move> move = exchange.next(workspace, stream_)) {
     all_->group_start();
     for (const PeerMove& peer : *move) {
-      all_->swap(static_cast<int>(peer.party * node_size_ + position_),
-                 pointer_to(workspace + peer.send_at), peer.send_bytes,
-                 pointer_to(workspace + peer.receive_at), peer.receive_bytes,
-                 static_cast<CUstream_st*>(stream_));
+      all_->send_and_receive(static_cast<int>(peer.party * node_size_ + position_),
+                             pointer_to(workspace + peer.send_at), peer.send_bytes,
+                             pointer_to(workspace + peer.receive_at), peer.receive_bytes,
+                             static_cast<CUstream_st*>(stream_));
     }
     all_->group_end();
   }

@@ -20,6 +20,8 @@ class Communicator {
   explicit Communicator(std::unique_ptr<Nccl> all) : all_(std::move(all)) {}
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;
+  Communicator(Communicator&&) = delete;
+  Communicator& operator=(Communicator&&) = delete;
   ~Communicator();
 
   bool is_original() const { return all_->is_original(); }

@@ -37,6 +37,8 @@ class Device {
   Device() = default;
   Device(const Device&) = delete;
   Device& operator=(const Device&) = delete;
+  Device(Device&&) = delete;
+  Device& operator=(Device&&) = delete;
   virtual ~Device() = default;
 
   void launch(const EncodeLaunch& arguments, Stream stream);
@@ -78,6 +80,8 @@ class DeviceBuffer {
         bytes_(bytes) {}
   DeviceBuffer(const DeviceBuffer&) = delete;
   DeviceBuffer& operator=(const DeviceBuffer&) = delete;
+  DeviceBuffer(DeviceBuffer&&) = delete;
+  DeviceBuffer& operator=(DeviceBuffer&&) = delete;
   ~DeviceBuffer() { device_->free(address_, stream_); }
 
   Address address() const { return address_; }

@@ -65,6 +65,8 @@ class Exchange {
   Exchange(Device& device, Series& series, const Request& request);
   Exchange(const Exchange&) = delete;
   Exchange& operator=(const Exchange&) = delete;
+  Exchange(Exchange&&) = delete;
+  Exchange& operator=(Exchange&&) = delete;
   ~Exchange();
 
   /// A workspace is zero at first, and then serves any exchanges on one stream, one after another.

@@ -19,8 +19,8 @@ using Handle = void*;
 class Driver {
  public:
   static const Driver& instance() {
-    static const Driver kDriver;
-    return kDriver;
+    static const Driver driver;
+    return driver;
   }
 
   /// Returns the function as CUDA 12.0 declares it.
@@ -170,6 +170,8 @@ class Gpu final : public Device {
         : gpu_(&gpu), is_pushed_(gpu.push_.attempt(gpu.context_) == 0) {}
     Current(const Current&) = delete;
     Current& operator=(const Current&) = delete;
+    Current(Current&&) = delete;
+    Current& operator=(Current&&) = delete;
     ~Current() {
       Handle popped = nullptr;
       if (is_pushed_) gpu_->pop_.attempt(&popped);
@@ -211,12 +213,12 @@ int gpu_of(Address memory) {
   constexpr int kMemoryType = 2;
   constexpr int kOrdinal = 9;
   constexpr int kOnDevice = 2;
-  static const Call<int*, int, Address> kAttribute("cuPointerGetAttribute");
+  static const Call<int*, int, Address> attribute("cuPointerGetAttribute");
   int type = 0;
-  if (kAttribute.attempt(&type, kMemoryType, memory) != 0 || type != kOnDevice)
+  if (attribute.attempt(&type, kMemoryType, memory) != 0 || type != kOnDevice)
     fail(ErrorKind::invalid_argument, "the buffer at {:#x} is not in a GPU's memory", memory);
   int ordinal = 0;
-  kAttribute(&ordinal, kOrdinal, memory);
+  attribute(&ordinal, kOrdinal, memory);
   return ordinal;
 }
 

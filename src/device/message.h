@@ -15,6 +15,8 @@ class MessageCoder {
   MessageCoder(Device& device, DType dtype, u64 count, Stream stream);
   MessageCoder(const MessageCoder&) = delete;
   MessageCoder& operator=(const MessageCoder&) = delete;
+  MessageCoder(MessageCoder&&) = delete;
+  MessageCoder& operator=(MessageCoder&&) = delete;
   ~MessageCoder();
 
   void encode(Address values, Address message);

@@ -42,8 +42,11 @@ bool DevicePlanner::decides() const {
 std::vector<std::int64_t> DevicePlanner::numbers() const {
   if (!decides()) return {};
   // The rank that comes last waits for no other, so its time is the link's.
-  return {in_units(own_.step_s, 1e-9), -in_units(own_.link_s, 1e-15),
-          in_units(own_.size_fraction, 1e-6)};
+  return {
+      in_units(own_.step_s, 1e-9),
+      -in_units(own_.link_s, 1e-15),
+      in_units(own_.size_fraction, 1e-6),
+  };
 }
 
 void DevicePlanner::end_step(const StepTimes& times, std::span<const std::int64_t> combined) {

@@ -23,11 +23,11 @@ extern "C" [[gnu::weak]] void __sanitizer_finish_switch_fiber(void*, const void*
 namespace simt_on_cpu {
 namespace {
 
-class Warp {
+class Warp {  // NOLINT(bugprone-random-generator-seed): `run` seeds it.
  public:
   static Warp& of_thread() {
-    thread_local const auto kWarp = std::make_unique<Warp>();
-    return *kWarp;
+    thread_local const auto warp = std::make_unique<Warp>();
+    return *warp;
   }
 
   void run(std::uint32_t seed, const std::function<void()>& function) {
@@ -63,7 +63,7 @@ class Warp {
  private:
   static constexpr std::uint32_t kCaller = kFibers;
   static constexpr char kEnd = 0;
-  static constexpr std::size_t kStackBytes = 64 << 10;
+  static constexpr std::size_t kStackBytes = 64U << 10U;
 
   struct Fiber {
     std::jmp_buf registers{};
@@ -100,7 +100,7 @@ class Warp {
     if (!is_new) _longjmp(fiber.registers, 1);
     getcontext(&start_);
     start_.uc_stack = {.ss_sp = stack, .ss_flags = 0, .ss_size = kStackBytes};
-    makecontext(&start_, serve, 0);
+    makecontext(&start_, serve, 0);  // NOLINT(cppcoreguidelines-pro-type-vararg)
     setcontext(&start_);
   }
 
@@ -114,7 +114,7 @@ class Warp {
   std::array<Fiber, kFibers + 1> fibers_;
   ucontext_t start_{};
   const std::function<void()>* function_ = nullptr;
-  std::minstd_rand random_{1};
+  std::minstd_rand random_;
   std::array<std::uint32_t, kFibers> order_{};
   std::array<std::array<std::uint32_t, kFibers>, 2> values_{};
   std::uint32_t mask_ = 0;  // Each round permutes the order by another one.

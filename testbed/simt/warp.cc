@@ -87,28 +87,28 @@ void prefetch(const void* address) {
 u32 count_ones(u32 value) { return static_cast<u32>(std::popcount(value)); }
 u32 bit_width(u32 value) { return static_cast<u32>(std::bit_width(value)); }
 u32 pick_bytes(u32 low, u32 high, u32 selector) {
-  const u64 bytes = u64{high} << 32 | low;
+  const u64 bytes = u64{high} << 32U | low;
   const auto pick = [&](u32 i) {
-    return static_cast<u32>(bytes >> (selector >> 4 * i & 7) * 8 & 255) << 8 * i;
+    return static_cast<u32>(bytes >> (selector >> 4 * i & 7U) * 8 & 255U) << 8 * i;
   };
   return pick(0) | pick(1) | pick(2) | pick(3);
 }
 u32 funnel_left(u32 low, u32 high, u32 by) {
-  return static_cast<u32>((u64{high} << 32 | low) << by % 32 >> 32);
+  return static_cast<u32>((u64{high} << 32U | low) << by % 32 >> 32U);
 }
 u32 funnel_right(u32 low, u32 high, u32 by) {
-  return static_cast<u32>((u64{high} << 32 | low) >> by % 32);
+  return static_cast<u32>((u64{high} << 32U | low) >> by % 32);
 }
 u32 dot(u32 a, u32 b, u32 start) {
-  const auto product = [&](u32 shift) { return (a >> shift & 255) * (b >> shift & 255); };
+  const auto product = [&](u32 shift) { return (a >> shift & 255U) * (b >> shift & 255U); };
   return start + product(0) + product(8) + product(16) + product(24);
 }
 
 float add(float a, float b) { return a + b; }
 float multiply(float a, float b) { return a * b; }
 float divide(float a, float b) { return a / b; }
-u32 to_bf16_pair(float low, float high) { return to_bf16(low) | u32{to_bf16(high)} << 16; }
-u32 to_f16_pair(float low, float high) { return to_f16(low) | u32{to_f16(high)} << 16; }
+u32 to_bf16_pair(float low, float high) { return to_bf16(low) | u32{to_bf16(high)} << 16U; }
+u32 to_f16_pair(float low, float high) { return to_f16(low) | u32{to_f16(high)} << 16U; }
 float from_f16(u16 bits) { return gradwire::from_f16(bits); }
 float as_float(u32 bits) { return std::bit_cast<float>(bits); }
 u32 as_bits(float value) { return std::bit_cast<u32>(value); }

@@ -24,6 +24,8 @@ class OnGpu {
   }
   OnGpu(const OnGpu&) = delete;
   OnGpu& operator=(const OnGpu&) = delete;
+  OnGpu(OnGpu&&) = delete;
+  OnGpu& operator=(OnGpu&&) = delete;
   ~OnGpu() { cudaFree(data_); }
 
   std::uint8_t* data() const { return data_; }

@@ -34,8 +34,9 @@ def test_the_example_trains(nodes, outcome):
 
 def test_nvcc_compiles_the_example_against_an_installation(tmp_path):
     cuda, prefix = ROOT / "build/nvcc/nvidia/cu13", tmp_path / "prefix"
-    (nccl,) = ROOT.glob("build/venv-cuda/lib/*/site-packages/nvidia/nccl")
+    nccl, cccl = ROOT / "build/nvidia/nvidia/nccl", ROOT / "build/nvidia/nvidia/cu13/include"
     options = [f"-DCMAKE_PREFIX_PATH={prefix};{nccl}", f"-DCMAKE_CUDA_COMPILER={cuda}/bin/nvcc"]
+    options.append(f"-DCMAKE_CUDA_FLAGS=-isystem {cccl} -L{cuda}/lib")  # These are wheels' folders.
     for command in (
         ["--install", ROOT / "build/release", "--component", "library", "--prefix", prefix],
         ["-GNinja", "-S", ROOT / "examples/cuda_train", "-B", tmp_path, *options],

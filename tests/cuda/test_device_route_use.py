@@ -208,7 +208,7 @@ def choose(rank, world, coding_s, plain_s):
         time.sleep(plain_s)
         return all_reduce(*arguments, **options)
 
-    with mock.patch.object(gradwire._core.Gpu, "coding_s", lambda *_: coding_s):
+    with mock.patch.object(gradwire._core.Gpu, "coding_s", return_value=coding_s):
         state = attach(model := replicated(device), "auto")
     optimizer = sgd(model)
     with mock.patch.object(dist, "all_reduce", slow_all_reduce):

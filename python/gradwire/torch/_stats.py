@@ -160,7 +160,7 @@ class Stats:
     wait_ms: float = 0.0
     decode_ms: float = 0.0  #: decoding and adding
     choice: Choice | None = None  #: of the spec "auto"; no total, and not saved
-    level: int | None = None  #: of the lossless codec, as in use now; not saved
+    level: int | None = None  #: of the host's lossless codec, as set now; not saved
     policy_ms: float = 0.0  #: that a policy has spent on estimates and decisions; not saved
     between_nodes: BetweenNodes = field(default_factory=BetweenNodes)
     uses_plugin: bool = False  #: ``plain_bytes`` are left to NCCL for the plugin to code; not saved

@@ -32,17 +32,17 @@ struct TileHead {
   u32 least_bits;
 
   GRADWIRE_DEVICE u32 packed() const {
-    return (eights - 1) | table << 9 | has_map << 15 | planes << 16 | low_width << 20 |
-           least_bits / 4 << 24;
+    return (eights - 1) | table << 9U | has_map << 15U | planes << 16U | low_width << 20U |
+           least_bits / 4 << 24U;
   }
   GRADWIRE_DEVICE static TileHead unpack(u32 bits) {
     return {
-        .eights = (bits & 511) + 1,
-        .table = bits >> 9 & 63,
-        .has_map = bits >> 15 & 1,
-        .planes = bits >> 16 & 15,
-        .low_width = bits >> 20 & 15,
-        .least_bits = 4 * (bits >> 24),
+        .eights = (bits & 511U) + 1,
+        .table = bits >> 9U & 63U,
+        .has_map = bits >> 15U & 1U,
+        .planes = bits >> 16U & 15U,
+        .low_width = bits >> 20U & 15U,
+        .least_bits = 4 * (bits >> 24U),
     };
   }
   /// The place of the signs and fractions in the tile.

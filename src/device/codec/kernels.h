@@ -10,8 +10,11 @@ namespace gradwire::device {
 template <class Type>
 GRADWIRE_DEVICE TileValues<Type> tile_values(const Batch& batch, u32 party, u32 tile) {
   const u64 first = batch.pieces.first_of(party, tile);
-  return {batch.values + first * sizeof(typename Type::Word), 0,
-          batch.pieces.count_of(party, tile)};
+  return {
+      batch.values + first * sizeof(typename Type::Word),
+      0,
+      batch.pieces.count_of(party, tile),
+  };
 }
 
 template <class Type>
@@ -38,9 +41,9 @@ struct EncodeKernel {
   GRADWIRE_DEVICE static u32 allocate(const Launch& launch, u32 slot, u32 words, bool is_last) {
     const u32 tiles = launch.batch.pieces.tiles();
     u64* const counter = &simt::at<Counters>(launch.counters)->messages[slot];
-    const u64 before = simt::atomic_add(counter, u64{is_last ? 1U : 0U} << 40 | words);
+    const u64 before = simt::atomic_add(counter, u64{is_last ? 1U : 0U} << 40U | words);
     const u32 place = first_place(tiles) + static_cast<u32>(before);
-    if (is_last && before >> 40 == tiles - 1) {
+    if (is_last && before >> 40U == tiles - 1) {
       *counter = 0;
       finish_message(launch, slot, place + words);
     }
@@ -60,12 +63,12 @@ struct EncodeKernel {
     simt::at<Finding>(batch.findings)[slot] = {.words = words, .is_cut = is_cut, .is_damaged = 0};
 
     Counters& counters = *simt::at<Counters>(launch.counters);
-    const u64 own = u64{is_cut} << 32 | 1;
+    const u64 own = u64{is_cut} << 32U | 1U;
     const u64 all = simt::atomic_add(&counters.pieces, own) + own;
     if (static_cast<u32>(all) < batch.slots.count) return;
     // Each peer learns of any cut message, so that all of them decide alike.
     const bool has_halted = launch.follows_addition != 0 && counters.has_halted != 0;
-    const u16 any_is_cut = all >> 32 != 0 || has_halted ? 1 : 0;
+    const u16 any_is_cut = all >> 32U != 0 || has_halted ? 1 : 0;
     counters.pieces = 0;
     counters.is_cut = any_is_cut;
     for (u32 each = 0; each < batch.slots.count; ++each)

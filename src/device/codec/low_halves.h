@@ -13,7 +13,7 @@ struct PackedLows {
 
 GRADWIRE_DEVICE u32 width_code_of(const Quad& lows) {
   const u32 two = all_bits(lows);
-  const u32 bits = two | two >> 16 | 0x10000;
+  const u32 bits = two | two >> 16U | 0x10000U;
   return smaller(17 - simt::bit_width(bits & (0 - bits)), 15U);
 }
 
@@ -22,16 +22,16 @@ GRADWIRE_DEVICE PackedLows pack_lows(const Quad& lows, u32 width) {
   GRADWIRE_DEVICE_UNROLL()
   for (u32 i = 0; i < 4; ++i) {
     const u32 two = lows.words[i] >> (16 - width);
-    fours[i / 2] |= u64{(two & 0xffff) | two >> 16 << width} << (i % 2 * 2 * width);
+    fours[i / 2] |= u64{(two & 0xffffU) | two >> 16U << width} << (i % 2 * 2 * width);
   }
   if (width == 16) return {{fours[0], fours[1]}};
-  return {{fours[0] | fours[1] << (4 * width), fours[1] >> 1 >> (63 - 4 * width)}};
+  return {{fours[0] | fours[1] << (4 * width), fours[1] >> 1U >> (63 - 4 * width)}};
 }
 
 /// Any bits may follow those of the eight.
 GRADWIRE_DEVICE Quad unpack_lows(const PackedLows& packed, u32 width) {
   u64 fours[2] = {packed.words[0], packed.words[1]};
-  if (width < 16) fours[1] = fours[0] >> (4 * width) | fours[1] << 1 << (63 - 4 * width);
+  if (width < 16) fours[1] = fours[0] >> (4 * width) | fours[1] << 1U << (63 - 4 * width);
   Quad lows{};
   GRADWIRE_DEVICE_UNROLL()
   for (u32 i = 0; i < 4; ++i) {
@@ -49,7 +49,7 @@ struct alignas(8) GroupWidths {
   GRADWIRE_DEVICE static GroupWidths gather(u32 code) {
     GroupWidths widths{};
     GRADWIRE_DEVICE_UNROLL()
-    for (u32 i = 0; i < 4; ++i) widths.planes[i] = simt::ballot((code >> i & 1) != 0);
+    for (u32 i = 0; i < 4; ++i) widths.planes[i] = simt::ballot((code >> i & 1U) != 0);
     return widths;
   }
 
@@ -64,7 +64,7 @@ struct alignas(8) GroupWidths {
   GRADWIRE_DEVICE u32 own_width() const {
     u32 code = 0;
     GRADWIRE_DEVICE_UNROLL()
-    for (u32 i = 0; i < 4; ++i) code |= (planes[i] >> simt::lane() & 1) << i;
+    for (u32 i = 0; i < 4; ++i) code |= (planes[i] >> simt::lane() & 1U) << i;
     return width_of(code);
   }
 

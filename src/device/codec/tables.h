@@ -31,8 +31,8 @@ constexpr void add_code(CodeTables& tables, u32 table, u32 symbol, u32 length, u
   tables.lengths[table].words[symbol / 8 * 2 + symbol % 2] |= bits << (symbol % 8 / 2 * 8);
   for (u32 residual = symbol; residual < (is_escape ? 256 : symbol + 1); ++residual)
     tables.encode[table][residual] =
-        (is_escape ? code << 8 | residual : code) << (32 - bits) | bits;
-  const auto entry = static_cast<u16>((is_escape ? 0 : symbol - code) << 8 | bits);
+        (is_escape ? code << 8U | residual : code) << (32 - bits) | bits;
+  const auto entry = static_cast<u16>((is_escape ? 0 : symbol - code) << 8U | bits);
   for (u32 i = 0; i < 256U >> length; ++i) tables.decode[table][first_entry + i] = entry;
 }
 
@@ -45,14 +45,14 @@ constexpr CodeTables make_code_tables() {
     u32 entry = 0;
     for (u32 length = 1; length <= 8; ++length) {
       for (u32 symbol = 0; symbol <= kEscape; ++symbol) {
-        if (static_cast<u32>(kLengths[table][symbol] - '0') != length) continue;
+        if (kLengths[table][symbol] != static_cast<char>('0' + length)) continue;
         add_code(tables, table, symbol, length, entry);
         entry += 256U >> length;
       }
     }
   }
   for (u32 residual = 0; residual < 256; ++residual) {
-    tables.encode[kStoredTable][residual] = residual << 24 | 8;
+    tables.encode[kStoredTable][residual] = residual << 24U | 8U;
     tables.decode[kStoredTable][residual] = 8;
   }
   return tables;
@@ -93,7 +93,7 @@ class Predictor {
     return offset - mean * (is_previous_ ? 1 : kEachByte);
   }
   GRADWIRE_DEVICE u32 second_offset(u32 first, u32 first_four) const {
-    return is_previous_ ? kPreviousOffset * kEachByte - (first_four >> 24) : first;
+    return is_previous_ ? kPreviousOffset * kEachByte - (first_four >> 24U) : first;
   }
 
   bool is_previous_;

@@ -50,10 +50,10 @@ class TileDecoder {
         holds(place, lane_ / 2 + 1) ? reinterpret_cast<const u32*>(message_ + place)[lane_] : 0;
     head_ = TileHead::unpack(simt::shuffle(word, 0));
     lows_place_ = simt::shuffle(word, 1);
-    means_ = simt::shuffle(word, kPredictionsAt + lane_ % kGroups / 4) >> (lane_ % 4 * 8) & 255;
+    means_ = simt::shuffle(word, kPredictionsAt + lane_ % kGroups / 4) >> (lane_ % 4 * 8) & 255U;
     u32 bits = head_.least_bits;
     for (u32 i = 0; i < head_.planes; ++i)
-      bits += (simt::shuffle(word, kPlanesAt + i) >> lane_ & 1) << i;
+      bits += (simt::shuffle(word, kPlanesAt + i) >> lane_ & 1U) << i;
     const u32 start = simt::sum_below(bits);
     end_bit_ = start + bits;
     const u32 stream_words = divide_up(simt::shuffle(end_bit_, kLanes - 1), 64);
@@ -125,8 +125,8 @@ class TileDecoder {
     GRADWIRE_DEVICE_UNROLL()
     for (u32 i = 0; i < 2; ++i) {
       constexpr u32 kTop = 0x80808080;
-      const u32 upper = (fractions.words[i] & kTop) | (exponents.words[i] >> 1 & ~kTop);
-      const u32 lower = (fractions.words[i] & ~kTop) | (exponents.words[i] << 7 & kTop);
+      const u32 upper = (fractions.words[i] & kTop) | (exponents.words[i] >> 1U & ~kTop);
+      const u32 lower = (fractions.words[i] & ~kTop) | (exponents.words[i] << 7U & kTop);
       halves.high.words[2 * i] = simt::pick_bytes(lower, upper, 0x5140);
       halves.high.words[2 * i + 1] = simt::pick_bytes(lower, upper, 0x7362);
     }
@@ -136,7 +136,7 @@ class TileDecoder {
   /// Returns them in the two lowest bytes.
   GRADWIRE_DEVICE u32 next_two_residuals() {
     const auto look_up = [&](u32 window) -> u32 {
-      const u32 offset = simt::dot(window, 2U << 24, 0);
+      const u32 offset = simt::dot(window, 2U << 24U, 0);
       return *reinterpret_cast<const u16*>(reinterpret_cast<const u8*>(memory_->table) + offset);
     };
     const u32 window = simt::funnel_left(second_, first_, bit_);
@@ -145,7 +145,7 @@ class TileDecoder {
     const u32 b = look_up(rest);
     const u32 before = bit_;
     bit_ += a + b;
-    if (((bit_ ^ before) & 32) != 0) {
+    if (((bit_ ^ before) & 32U) != 0) {
       first_ = second_;
       second_ = stream_word(word_++);
     }
@@ -195,8 +195,8 @@ class TileDecoder {
       const u32 mixed = simt::shuffle(masks_, 2 * group + 1);
       Halves halves{};
       if ((live | mixed) != 0) {
-        const bool is_mixed = (mixed >> lane_ & 1) != 0;
-        const u32 flags = is_mixed ? flags_[simt::count_below(mixed)] : 255 * (live >> lane_ & 1);
+        const bool is_mixed = (mixed >> lane_ & 1U) != 0;
+        const u32 flags = is_mixed ? flags_[simt::count_below(mixed)] : 255 * (live >> lane_ & 1U);
         flags_ += simt::count_ones(mixed);
         const u32 from = taken + simt::sum_below(simt::count_ones(flags));
         taken = simt::shuffle(from + simt::count_ones(flags), kLanes - 1);
@@ -224,7 +224,7 @@ class TileDecoder {
     Quad picked{};
     GRADWIRE_DEVICE_UNROLL()
     for (u32 i = 0; i < 8; ++i) {
-      if ((flags >> i & 1) != 0)
+      if ((flags >> i & 1U) != 0)
         NarrowType::merge(picked, i, reinterpret_cast<const u16*>(waiting)[from++ % (16 * kLanes)]);
     }
     return picked;

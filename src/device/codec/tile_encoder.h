@@ -105,9 +105,9 @@ class TileEncoder {
       GRADWIRE_DEVICE_UNROLL()
       for (u32 i = 0; i < 4; ++i) {
         const u32 two = high.words[i] | low.words[i];
-        spread |= ((((two & 0x7fff7fff) + 0x7fff7fff) | two) & 0x80008000) >> (15 - 2 * i);
+        spread |= ((((two & 0x7fff7fffU) + 0x7fff7fff) | two) & 0x80008000) >> (15 - 2 * i);
       }
-      const u32 flags = (spread | spread >> 15) & 255;
+      const u32 flags = (spread | spread >> 15U) & 255U;
       memory_->flags[index] = static_cast<u8>(flags);
       live += simt::count_ones(flags);
       mixed += is_mixed(flags) ? 1 : 0;
@@ -130,7 +130,7 @@ class TileEncoder {
       u32 to = kept + simt::sum_below(simt::count_ones(flags));
       GRADWIRE_DEVICE_UNROLL()
       for (u32 i = 0; i < 8; ++i) {
-        if ((flags >> i & 1) != 0) halves()[to++] = static_cast<u16>(half_of(eight, i));
+        if ((flags >> i & 1U) != 0) halves()[to++] = static_cast<u16>(half_of(eight, i));
       }
       kept = simt::shuffle(to, kLanes - 1);
     }
@@ -146,14 +146,14 @@ class TileEncoder {
     GRADWIRE_DEVICE_UNROLL(4)
     for (u32 group = 0; group < groups(); ++group) {
       const Quad eight = memory_->eights[index_in(group)];
-      const u32 top = larger(larger(eight.words[0] << 1, eight.words[1] << 1),
-                             larger(eight.words[2] << 1, eight.words[3] << 1)) >>
-                      24;
+      const u32 top = larger(larger(eight.words[0] << 1U, eight.words[1] << 1U),
+                             larger(eight.words[2] << 1U, eight.words[3] << 1U)) >>
+                      24U;
       const u32 total = simt::sum(index_in(group) < head_.eights && top != 0 ? top + 0x10000 : 0);
       if (lane_ == group) own = total;
     }
-    const u32 lanes = larger(own >> 16, 1U);
-    return ((own & 0xffff) + lanes / 2) / lanes;
+    const u32 lanes = larger(own >> 16U, 1U);
+    return ((own & 0xffffU) + lanes / 2) / lanes;
   }
 
   /// Counts the symbols of a sample under both predictors. Each lane then prices one table.
@@ -176,8 +176,8 @@ class TileEncoder {
     GRADWIRE_DEVICE_UNROLL()
     for (u32 i = 0; i < 4; ++i) {
       const u32 shift = i / 2 * 32 + i % 2 * 4;
-      const u32 of_mean = simt::sum(static_cast<u32>(counts[0] >> shift) & 0x0f0f0f0f);
-      const u32 of_previous = simt::sum(static_cast<u32>(counts[1] >> shift) & 0x0f0f0f0f);
+      const u32 of_mean = simt::sum(static_cast<u32>(counts[0] >> shift) & 0x0f0f0f0fU);
+      const u32 of_previous = simt::sum(static_cast<u32>(counts[1] >> shift) & 0x0f0f0f0fU);
       cost = simt::dot(lane_ < kTables / 2 ? of_mean : of_previous, lengths.words[i], cost);
     }
     return simt::least(cost * kLanes + lane_) % kLanes;
@@ -218,10 +218,12 @@ class TileEncoder {
       const u32 mean = simt::shuffle(means, group);
       if (index_in(group) >= head_.eights) continue;
       const Quad eight = memory_->eights[index_in(group)];
-      const Pair exponents{{
-          simt::pick_bytes(eight.words[0] << 1, eight.words[1] << 1, 0x7531),
-          simt::pick_bytes(eight.words[2] << 1, eight.words[3] << 1, 0x7531),
-      }};
+      const Pair exponents{
+          {
+              simt::pick_bytes(eight.words[0] << 1U, eight.words[1] << 1U, 0x7531),
+              simt::pick_bytes(eight.words[2] << 1U, eight.words[3] << 1U, 0x7531),
+          },
+      };
       const Pair residuals = predictor.residuals(exponents, mean);
       u32 entries[8] = {};
       GRADWIRE_DEVICE_UNROLL()
@@ -236,13 +238,13 @@ class TileEncoder {
         if (i % 2 == 0) continue;
         const u32 before = bits;
         bits += entries[i - 1] + entries[i];
-        if (((bits ^ before) & 32) != 0)
+        if (((bits ^ before) & 32U) != 0)
           memory_->streams[row++][lane_] = simt::funnel_right(low, high, bits);
       }
       row = smaller(row, last_row);
     }
     memory_->streams[row][lane_] = simt::funnel_right(0, low, bits);
-    return bits & 0xffff;
+    return bits & 0xffffU;
   }
 
   GRADWIRE_DEVICE void write_lengths_and_means(Pair* tile, u32 bits, u32 means) const {
@@ -250,7 +252,7 @@ class TileEncoder {
     const u32 planes = 2 * divide_up(head_.planes, 2);
     u32 own = 0;
     for (u32 i = 0; i < planes; ++i) {
-      const u32 plane = simt::ballot(((bits - head_.least_bits) >> i & 1) != 0);
+      const u32 plane = simt::ballot(((bits - head_.least_bits) >> i & 1U) != 0);
       if (lane_ == i) own = plane;
     }
     if (lane_ < planes) words[kPlanesAt + lane_] = own;
@@ -260,7 +262,7 @@ class TileEncoder {
 
   GRADWIRE_DEVICE void write_fractions(Pair* out) const {
     const auto four = [](u32 a, u32 b) {
-      return (simt::pick_bytes(a, b, 0x6420) & 0x7f7f7f7f) |
+      return (simt::pick_bytes(a, b, 0x6420) & 0x7f7f7f7fU) |
              (simt::pick_bytes(a, b, 0x7531) & 0x80808080);
     };
     GRADWIRE_DEVICE_UNROLL(4)
@@ -368,7 +370,13 @@ class TileEncoder {
   TileValues<Type> values_;
   u32 lane_ = simt::lane();
   TileHead head_{
-      .eights = kEights, .table = 0, .has_map = 0, .planes = 0, .low_width = 0, .least_bits = 0};
+      .eights = kEights,
+      .table = 0,
+      .has_map = 0,
+      .planes = 0,
+      .low_width = 0,
+      .least_bits = 0,
+  };
 };
 
 }  // namespace gradwire::device

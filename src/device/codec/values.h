@@ -21,7 +21,7 @@ struct Floats {
 };
 
 GRADWIRE_DEVICE u32 half_of(const Quad& halves, u32 i) {
-  return halves.words[i / 2] >> (i % 2 * 16) & 0xffff;
+  return halves.words[i / 2] >> (i % 2 * 16) & 0xffffU;
 }
 
 GRADWIRE_DEVICE u32 all_bits(const Quad& quad) {
@@ -50,7 +50,7 @@ struct Bf16Type : NarrowType {
   GRADWIRE_DEVICE static Floats widen(const Eight& eight) {
     Floats floats{};
     GRADWIRE_DEVICE_UNROLL()
-    for (u32 i = 0; i < 8; ++i) floats.set(i, simt::as_float(half_of(eight, i) << 16));
+    for (u32 i = 0; i < 8; ++i) floats.set(i, simt::as_float(half_of(eight, i) << 16U));
     return floats;
   }
   GRADWIRE_DEVICE static Eight round(const Floats& floats) {
@@ -69,8 +69,8 @@ struct F16Type : NarrowType {
     Halves halves{};
     GRADWIRE_DEVICE_UNROLL()
     for (u32 i = 0; i < 4; ++i) {
-      halves.high.words[i] = (eight.words[i] & 0x80008000) | (eight.words[i] >> 3 & 0x0fff0fff);
-      halves.low.words[i] = eight.words[i] << 13 & 0xe000e000;
+      halves.high.words[i] = (eight.words[i] & 0x80008000) | (eight.words[i] >> 3U & 0x0fff0fffU);
+      halves.low.words[i] = eight.words[i] << 13U & 0xe000e000;
     }
     return halves;
   }
@@ -79,8 +79,8 @@ struct F16Type : NarrowType {
     GRADWIRE_DEVICE_UNROLL()
     for (u32 i = 0; i < 4; ++i) {
       const u32 high = halves.high.words[i];
-      eight.words[i] =
-          (high & 0x80008000) | (high << 3 & 0x7ff87ff8) | (halves.low.words[i] >> 13 & 0x00070007);
+      eight.words[i] = (high & 0x80008000) | (high << 3U & 0x7ff87ff8U) |
+                       (halves.low.words[i] >> 13U & 0x00070007U);
     }
     return eight;
   }

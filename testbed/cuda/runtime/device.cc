@@ -154,8 +154,10 @@ Functions device_functions() {
       {"cuDevicePrimaryCtxRetain", retain_context},
       {"cuCtxPushCurrent", push_context},
       {"cuCtxPopCurrent", pop_context},
-      {"cuGetErrorString",
-       [](int error, const char** out) { return give(out, error_string(error)); }},
+      {
+          "cuGetErrorString",
+          [](int error, const char** out) { return give(out, error_string(error)); },
+      },
       {"cuCtxGetDevice", current_device},
   };
 }

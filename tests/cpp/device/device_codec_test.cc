@@ -92,7 +92,7 @@ TEST(DeviceCodec, SavesOnExponentsZerosAndUnusedLowBits) {
 }
 
 TEST(DeviceCodec, AMessageOfOtherValuesOrWithoutItsEndIsRefused) {
-  std::mt19937 random(1);
+  std::mt19937 random = seeded(1);
   const Bytes message = encoded(DType::bf16, values_of(DType::bf16, 5000, Content::normal, random));
   EXPECT_THROW(decoded(DType::bf16, message, 5001), Error);
   EXPECT_THROW(decoded(DType::f16, message, 5000), Error);

@@ -52,10 +52,9 @@ class Parties {
 
  private:
   bool move_messages(std::deque<Exchange>& exchanges) {
-    std::vector<Move> moves;
+    std::vector<Move> moves(request_.parties);
     for (u32 party = 0; party < request_.parties; ++party)
-      moves.push_back(
-          exchanges[party].next(workspaces_[party].address(), nullptr).value_or(Move{}));
+      moves[party] = exchanges[party].next(workspaces_[party].address(), nullptr).value_or(Move{});
     for (u32 from = 0; from < request_.parties && !is_link_down_; ++from) {
       for (const PeerMove& sent : moves[from]) {
         const PeerMove& received = moves[sent.party].at(from < sent.party ? from : from - 1);
@@ -162,12 +161,16 @@ TEST(DeviceExchange, GivesTheHostsBitsInBothOrdersWhateverFits) {
 
 TEST(DeviceExchange, MeasuresFirstAndThenNeedsOneAttemptUntilTheValuesGrow) {
   constexpr std::size_t kCount = std::size_t{24} * kTile;
-  std::mt19937 random(kCount);
+  std::mt19937 random = seeded(3);
   Parties parties({.dtype = DType::bf16, .count = kCount, .parties = 3});
   const auto step = [&](Content content) {
     const std::vector<Bytes> values = gradients(3, kCount, content, random);
     const exchange::AdditionRule rule{
-        .dtype = DType::bf16, .world = 3, .mean = false, .bucket_elements = kCount};
+        .dtype = DType::bf16,
+        .world = 3,
+        .mean = false,
+        .bucket_elements = kCount,
+    };
     EXPECT_TRUE(parties.exchange(values)[1] == mean_on_host(rule, values));
     return std::pair(parties.attempts(), parties.traffic().has_repeated);
   };
@@ -197,7 +200,7 @@ TEST(DeviceExchange, MovesTwiceAndLaunchesFourKernelsForAnyNumberOfParties) {
 }
 
 TEST(DeviceExchange, NeverTakesAnEarlierMessageForOneThatWasLost) {
-  std::mt19937 random(2);
+  std::mt19937 random = seeded(2);
   const std::vector<Bytes> values = gradients(2, 100, Content::normal, random);
   Parties parties({.dtype = DType::bf16, .count = 100});
   parties.exchange(values);

@@ -41,6 +41,8 @@ class TestBuffer {
   std::size_t misalignment_;
 };
 
+inline std::mt19937 seeded(u32 seed) { return std::mt19937(seed); }
+
 enum class Content : u8 {
   normal,
   zeros,

@@ -148,7 +148,8 @@ class Session:
             self._plain = PlainRoute(context, own.supervisor, own.agreements)
             self._supervisor = own.supervisor
             if may_code_on_device:
-                self.call("loading the kernels", lambda _: own.open_device(context, device))
+                self.guarded(partial(own.open_device, context, device))
+                own.peers.take_wait_s()
             routes = [None if is_private else self._plain, own.device, own.shares, own.host]
         self._routes = [route for route in routes if route is not None]
         self.feedback = Feedback(context, own.supervisor if own else None)
@@ -465,8 +466,9 @@ class Session:
     def stats(self) -> Stats:
         """Return the totals of this rank so far."""
         totals = replace(self.counters.read(), uses_plugin=self.options.uses_plugin)
+        totals = self._context.tuner.describe(totals)
         totals.route, totals.why_not_device = self.route
-        return self._context.tuner.describe(totals)
+        return totals
 
     @property
     def route(self) -> tuple[str, str]:
