@@ -67,7 +67,7 @@ nav:
           - guide/backend.md
           - guide/integrations.md
           - guide/internet.md
-      - NCCL:
+      - GPUs and NCCL:
           - guide/gpu.md
           - guide/doctor.md
       - Data:
@@ -84,6 +84,7 @@ nav:
           - spec/store-format.md
           - spec/checkpoint-folder.md
           - spec/exchange-protocol.md
+          - spec/device-message.md
           - spec/transport-protocol.md
           - spec/history.md
   - Benchmarks:

@@ -64,7 +64,7 @@ if [ "$(uname -m)" = x86_64 ]; then
   export GRADWIRE_TEST_TIERS=slow,exhaustive
   GRADWIRE_CLI=$PWD/env/bin/gradwire "$root/scripts/test_nccl.sh" -q -k the_command_selects
   GRADWIRE_PREFIX=$PWD/env "$root/scripts/test_cuda.sh" -q -s \
-    -k "first_command and ${WHEEL_MODEL:-small}"
+    -k "first_command and ${WHEEL_MODEL:-small} or first_script"
 fi
 
 # Borrow PyTorch. The editable gradwire beside it stays inactive: nested .pth files are not read.

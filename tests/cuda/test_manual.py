@@ -139,7 +139,19 @@ def test_the_doctor_for_attach_warns_of_nothing(tmp_path, size):
     assert not re.findall(r".*(?:Warning|ProcessGroupNCCL).*", report)
 
 
-def test_the_script_of_the_guide_to_gpus(tmp_path):
+@pytest.mark.parametrize(
+    ("node", "printed"),
+    [
+        ("os.environ['RANK']", "device: sent 3[45]% of the bytes \n"),
+        ("'0'", "plain: sent 100% of the bytes all ranks are on one node\n"),
+    ],
+)
+def test_the_first_script_of_the_guide_to_gpus(tmp_path, node, printed):
+    before = f"import os\nos.environ['NCCL_HOSTID'] = os.environ['GRADWIRE_NODE'] = {node}\n"
+    assert all(re.fullmatch(printed, text) for text in run_guide("gpu", tmp_path, before))
+
+
+def test_the_script_for_lossy_methods_on_gpus(tmp_path):
     after = "print(device.type, dist.get_backend(), model.module.weight.sum().item())\n"
     first, second = run_guide("ddp#On GPUs", tmp_path, after=after)
     assert first == second

@@ -92,6 +92,8 @@ def hook(
     "auto(every=2000)" (the fastest of these, measured), "bf16" or "fp16" (a lossy cast, optionally
     followed by "+lossless" or "+auto"), or a lossy method such as "powersgd".
     "auto(method=qsgd)" uses that method only on the tensors where it saves time.
+    On NVIDIA's GPUs, "lossless", "hhuff" and "auto" code on the device and use its process group,
+    unless an option below asks for the host; ``Stats.route`` tells.
     "blockwise(bits=8)" and "blockwise(bits=4)" quantize on the model's device and process group.
     GRADWIRE_DISABLE=1 in the environment turns compression off.
     group: the process group that DDP uses; by default that of ``model``, else the default group.
