@@ -10,6 +10,10 @@ constexpr u32 kAllLanes = ~0U;
 GRADWIRE_PRIMITIVE u32 lane() { return threadIdx.x; }
 GRADWIRE_PRIMITIVE u32 block() { return blockIdx.x; }
 GRADWIRE_PRIMITIVE void* memory_at(Address address) { return __cvta_global_to_generic(address); }
+GRADWIRE_PRIMITIVE u32 shared_place(const void* pointer) {
+  return __cvta_generic_to_shared(pointer);
+}
+GRADWIRE_PRIMITIVE void* shared_memory_at(u32 place) { return __cvta_shared_to_generic(place); }
 
 GRADWIRE_PRIMITIVE void sync() { __syncwarp(); }
 GRADWIRE_PRIMITIVE u32 shuffle(u32 value, u32 from_lane) {

@@ -46,6 +46,9 @@ namespace simt {
 GRADWIRE_PRIMITIVE u32 lane();
 GRADWIRE_PRIMITIVE u32 block();
 GRADWIRE_PRIMITIVE void* memory_at(Address address);
+/// An inner loop keeps a place in shared memory as a number, which saves adding the base to it.
+GRADWIRE_PRIMITIVE u32 shared_place(const void* pointer);
+GRADWIRE_PRIMITIVE void* shared_memory_at(u32 place);
 
 // All lanes of a warp must make these calls together.
 
@@ -87,6 +90,11 @@ GRADWIRE_PRIMITIVE u32 as_bits(float value);
 template <class T>
 GRADWIRE_DEVICE T* at(Address address) {
   return static_cast<T*>(memory_at(address));
+}
+
+template <class T>
+GRADWIRE_DEVICE T& shared(u32 place) {
+  return *static_cast<T*>(shared_memory_at(place));
 }
 
 GRADWIRE_DEVICE bool any(bool vote) { return ballot(vote) != 0; }

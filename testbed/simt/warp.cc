@@ -19,8 +19,13 @@
 namespace simt_on_cpu {
 namespace {
 
-std::uint32_t& running_block() {
-  thread_local std::uint32_t block = 0;
+struct Block {
+  std::uint32_t index = 0;
+  char* shared = nullptr;
+};
+
+Block& running_block() {
+  thread_local Block block;
   return block;
 }
 
@@ -33,7 +38,7 @@ void run_grid(const typename Kernel::Launch& launch, std::uint32_t blocks, std::
   const auto memory = std::make_unique<typename Kernel::Memory>();
   for (const std::uint32_t block : order) {
     std::memset(memory.get(), static_cast<int>(random() % 256), sizeof *memory);
-    running_block() = block;
+    running_block() = {.index = block, .shared = reinterpret_cast<char*>(memory.get())};
     run_warp(static_cast<std::uint32_t>(random()), [&] { Kernel::run(launch, *memory); });
   }
 }
@@ -61,8 +66,12 @@ namespace gradwire::device::simt {
 using simt_on_cpu::meet;
 
 u32 lane() { return simt_on_cpu::running_lane(); }
-u32 block() { return simt_on_cpu::running_block(); }
+u32 block() { return simt_on_cpu::running_block().index; }
 void* memory_at(Address address) { return cuda_on_cpu::on_host(std::bit_cast<void*>(address)); }
+u32 shared_place(const void* pointer) {
+  return static_cast<u32>(static_cast<const char*>(pointer) - simt_on_cpu::running_block().shared);
+}
+void* shared_memory_at(u32 place) { return simt_on_cpu::running_block().shared + place; }
 
 void sync() { meet('w', 0); }
 u32 shuffle(u32 value, u32 from_lane) { return meet('s', value)[from_lane % kLanes]; }

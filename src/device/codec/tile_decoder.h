@@ -34,7 +34,8 @@ class TileDecoder {
     } else {
       spread(take);
     }
-    const bool has_ended = place == 0 || 32 * (word_ - 2) + bit_ % 32 == end_bit_;
+    const u32 first_byte = next_word_ - 8 - simt::shared_place(memory_->streams);
+    const bool has_ended = place == 0 || 8 * first_byte + bit_ % 32 == end_bit_;
     return !simt::any(is_damaged_ || !has_ended);
   }
 
@@ -82,9 +83,9 @@ class TileDecoder {
     }
     simt::sync();
     bit_ = start;
-    word_ = start / 32;
-    first_ = stream_word(word_++);
-    second_ = stream_word(word_++);
+    next_word_ = simt::shared_place(memory_->streams) + start / 32 * 4;
+    first_ = take_word();
+    second_ = take_word();
     return true;
   }
 
@@ -100,8 +101,10 @@ class TileDecoder {
     return true;
   }
 
-  GRADWIRE_DEVICE u32 stream_word(u32 i) const {
-    return reinterpret_cast<const u32*>(memory_->streams)[i];
+  GRADWIRE_DEVICE u32 take_word() {
+    const u32 word = simt::shared<u32>(next_word_);
+    next_word_ += 4;
+    return word;
   }
 
   /// Decodes this lane's part of the next group.
@@ -136,8 +139,7 @@ class TileDecoder {
   /// Returns them in the two lowest bytes.
   GRADWIRE_DEVICE u32 next_two_residuals() {
     const auto look_up = [&](u32 window) -> u32 {
-      const u32 offset = simt::dot(window, 2U << 24U, 0);
-      return *reinterpret_cast<const u16*>(reinterpret_cast<const u8*>(memory_->table) + offset);
+      return simt::shared<u16>(simt::dot(window, 2U << 24U, simt::shared_place(memory_->table)));
     };
     const u32 window = simt::funnel_left(second_, first_, bit_);
     const u32 a = look_up(window);
@@ -147,7 +149,7 @@ class TileDecoder {
     bit_ += a + b;
     if (((bit_ ^ before) & 32U) != 0) {
       first_ = second_;
-      second_ = stream_word(word_++);
+      second_ = take_word();
     }
     return simt::pick_bytes(simt::dot(a, 0x100, simt::funnel_left(window, 0, a)),
                             simt::dot(b, 0x100, simt::funnel_left(rest, 0, b)), 0x0040);
@@ -242,10 +244,10 @@ class TileDecoder {
   const Pair* fractions_ = nullptr;
   Pair next_fractions_{};
 
-  // The next code begins at bit `bit_` modulo 32 of `first_`. `word_` is the one behind `second_`.
+  // The next code begins at bit `bit_` modulo 32 of `first_`.
   u32 first_ = 0;
   u32 second_ = 0;
-  u32 word_ = 0;
+  u32 next_word_ = 0;  ///< its place in shared memory
   u32 bit_ = 0;
   u32 end_bit_ = 0;
 

@@ -199,6 +199,7 @@ class TileEncoder {
 
   /// A stream that exceeds these words is given up. Eight more codes fit the rows behind them.
   static constexpr u32 kRoom = kStreamWords - 4;
+  static constexpr u32 kRowBytes = 4 * kLanes;
 
   GRADWIRE_DEVICE u32 code_stream(u32 means) {
     const auto* const codes = reinterpret_cast<const Quad*>(kCodeTables.encode[head_.table]);
@@ -206,13 +207,13 @@ class TileEncoder {
     memory_->table[lane_] = codes[lane_];
     memory_->table[kLanes + lane_] = codes[kLanes + lane_];
     simt::sync();
-    const auto* const table = reinterpret_cast<const u8*>(memory_->table);
+    const u32 table = simt::shared_place(memory_->table);
     const Predictor predictor(head_.table);
-    const u32 last_row = head_.table == kStoredTable ? kStreamWords : kRoom;
+    u32 row = simt::shared_place(&memory_->streams[0][lane_]);
+    const u32 last_row = row + kRowBytes * (head_.table == kStoredTable ? kStreamWords : kRoom);
     u32 high = 0;
     u32 low = 0;
     u32 bits = 0;  // The codes add to its upper half, which does no harm.
-    u32 row = 0;
     GRADWIRE_DEVICE_UNROLL(2)
     for (u32 group = 0; group < groups(); ++group) {
       const u32 mean = simt::shuffle(means, group);
@@ -227,10 +228,8 @@ class TileEncoder {
       const Pair residuals = predictor.residuals(exponents, mean);
       u32 entries[8] = {};
       GRADWIRE_DEVICE_UNROLL()
-      for (u32 i = 0; i < 8; ++i) {
-        const u32 offset = simt::dot(residuals.words[i / 4], 4U << (i % 4 * 8), 0);
-        entries[i] = *reinterpret_cast<const u32*>(table + offset);
-      }
+      for (u32 i = 0; i < 8; ++i)
+        entries[i] = simt::shared<u32>(simt::dot(residuals.words[i / 4], 4U << (i % 4 * 8), table));
       GRADWIRE_DEVICE_UNROLL()
       for (u32 i = 0; i < 8; ++i) {
         high = simt::funnel_left(low, high, entries[i]);
@@ -238,12 +237,13 @@ class TileEncoder {
         if (i % 2 == 0) continue;
         const u32 before = bits;
         bits += entries[i - 1] + entries[i];
-        if (((bits ^ before) & 32U) != 0)
-          memory_->streams[row++][lane_] = simt::funnel_right(low, high, bits);
+        if (((bits ^ before) & 32U) == 0) continue;
+        simt::shared<u32>(row) = simt::funnel_right(low, high, bits);
+        row += kRowBytes;
       }
       row = smaller(row, last_row);
     }
-    memory_->streams[row][lane_] = simt::funnel_right(0, low, bits);
+    simt::shared<u32>(row) = simt::funnel_right(0, low, bits);
     return bits & 0xffffU;
   }
 
