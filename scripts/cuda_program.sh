@@ -13,7 +13,8 @@ includes=(-std=c++20 -O2 -Iinclude -Isrc -isystem "$cuda/include" -isystem "$ncc
   -isystem build/nvidia/nvidia/cu13/include)
 libraries=(build/release/libgradwire.a -lzstd -lgtest_main -lgtest "$nccl/lib/libnccl.so.2"
   "$cuda/lib/libcudart.so.13" "-Wl,-rpath,$nccl/lib:$cuda/lib")
-export NCCL_SOCKET_IFNAME=lo NCCL_RAS_ENABLE=0 WORLD_SIZE=$((nodes * per_node)) LOCAL_RANK=0
+export NCCL_NET=Socket NCCL_SOCKET_IFNAME=lo NCCL_RAS_ENABLE=0
+export WORLD_SIZE=$((nodes * per_node)) LOCAL_RANK=0
 
 compiler=($(command -v ccache) "${CXX:-c++}" -Wall -Wextra -Werror -xc++)
 if [ "${GRADWIRE_TEST_DEVICE:-}" = cuda ] && [ -z "${CUDA_ON_CPU:-}" ]; then

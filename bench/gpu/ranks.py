@@ -41,7 +41,7 @@ def join() -> torch.device:
     rank = os.environ["RANK"]
     for name in () if "CUDA_ON_CPU" in os.environ else NCCL_SETTINGS:  # of imaginary hardware
         os.environ.pop(name, None)
-    os.environ.update(NCCL_HOSTID=rank, GRADWIRE_NODE=os.environ["GROUP_RANK"])
+    os.environ.update(NCCL_HOSTID=rank, NCCL_NET="Socket", GRADWIRE_NODE=os.environ["GROUP_RANK"])
     torch.cuda.set_device(device := torch.device("cuda", 0))
     dist.init_process_group("nccl", device_id=device)
     return device

@@ -3,7 +3,8 @@
 //
 // The calls take NCCL's arguments, and all ranks make the same ones. Each rank needs its own thread
 // or process, and none of them may be inside ncclGroupStart. They throw Error. Unlike NCCL's, a
-// call waits for its stream, unless an Overlap is open.
+// call waits for its stream, unless an Overlap is open. The first large call sets up, and splits
+// the communicator, so no other operation may then be in flight on it.
 #pragma once
 
 #include <exception>
@@ -57,6 +58,7 @@ class NcclCommunicator final : public Nccl {
   }
 
   void destroy() override { ncclCommDestroy(comm_); }
+  void abort() override { ncclCommAbort(comm_); }
 
   void run(const Call& call) const override {
     const ncclDataType_t narrow = call.dtype == DType::bf16 ? ncclBfloat16 : ncclFloat16;

@@ -54,8 +54,9 @@ class Nccl {
   /// Throws if it has failed.
   virtual void check() const = 0;
   virtual std::unique_ptr<Nccl> split(int color) const = 0;
-  /// Destroys what `split` has returned.
+  /// These end what `split` has returned. Destroying waits for its kernels and its other ranks.
   virtual void destroy() = 0;
+  virtual void abort() = 0;
   virtual void run(const Call& call) const = 0;
   virtual void group_start() const = 0;
   virtual void group_end() const = 0;

@@ -73,7 +73,9 @@ void end_overlap(Handle handle, bool completes) {
 
 Stats stats(Handle handle) { return Communicators::of(handle).stats(); }
 
-void release(void* communicator) { Communicators::entry_of(communicator).reset(); }
+void release(void* communicator) {
+  if (const auto entry = std::move(Communicators::entry_of(communicator))) entry->release();
+}
 
 }  // namespace detail
 }  // namespace gradwire::cuda

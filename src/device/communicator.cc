@@ -34,11 +34,28 @@ cuda::detail::Call part_of(cuda::detail::Call call, Collective collective, Addre
   return call;
 }
 
+/// NCCL's group belongs to the thread, so it must be ended even if a call in it fails.
+template <class Calls>
+void in_group(const cuda::detail::Nccl& nccl, const Calls& calls) {
+  nccl.group_start();
+  try {
+    calls();
+  } catch (const Error&) {
+    nccl.group_end();
+    throw;
+  }
+  nccl.group_end();
+}
+
 }  // namespace
 
 Communicator::~Communicator() {
   if (workspace_) workspace_->move_to(nullptr);  // The program may have destroyed its stream.
-  if (node_) node_->destroy();
+  if (node_) node_->abort();
+}
+
+void Communicator::release() {
+  if (node_) std::exchange(node_, nullptr)->destroy();
 }
 
 bool Communicator::codes(const Call& call) {
@@ -110,6 +127,7 @@ bool Communicator::run(const std::optional<Call>& call) {
   const bool is_coded_call = call && codes(*call);
   ++(is_coded_call ? stats_.coded_calls : stats_.plain_calls);
   if (!is_coded_call) return false;
+  if (has_failed_) fail(ErrorKind::transport, "gradwire::cuda: this communicator has failed");
   if (call->send == nullptr || call->receive == nullptr)
     fail(ErrorKind::invalid_argument, "gradwire::cuda: a buffer is null");
   if (call->stream != stream_) finish();  // The workspace serves one stream at a time.
@@ -168,11 +186,11 @@ Request Communicator::sum_in_node(OpenCall& open) {
     if (!node_) return request;
     const std::size_t shard = call.count * width;
     request.input = open.node_sums.emplace(*device_, nodes_ * shard, stream_).address();
-    node_->group_start();
-    for (std::size_t node = 0; node < nodes_; ++node)
-      node_->run(part_of(call, call.collective, send + node * node_size_ * shard,
-                         request.input + node * shard, call.count));
-    node_->group_end();
+    in_group(*node_, [&] {
+      for (std::size_t node = 0; node < nodes_; ++node)
+        node_->run(part_of(call, call.collective, send + node * node_size_ * shard,
+                           request.input + node * shard, call.count));
+    });
   } else if (node_) {
     request.count /= node_size_;
     request.input = request.output += position_ * request.count * width;
@@ -190,12 +208,12 @@ void Communicator::gather_in_node(const Call& call) const {
   const bool is_all_reduce = call.collective == Collective::all_reduce;
   const std::size_t count = is_all_reduce ? call.count / node_size_ : call.count;
   const std::size_t shard = count * element_size(call.dtype);
-  node_->group_start();
-  for (std::size_t node = 0; node < (is_all_reduce ? 1 : nodes_); ++node) {
-    const Address shards = address_of(call.receive) + node * node_size_ * shard;
-    node_->run(part_of(call, Collective::all_gather, shards + position_ * shard, shards, count));
-  }
-  node_->group_end();
+  in_group(*node_, [&] {
+    for (std::size_t node = 0; node < (is_all_reduce ? 1 : nodes_); ++node) {
+      const Address shards = address_of(call.receive) + node * node_size_ * shard;
+      node_->run(part_of(call, Collective::all_gather, shards + position_ * shard, shards, count));
+    }
+  });
 }
 
 void Communicator::queue(Exchange& exchange) {
@@ -206,19 +224,19 @@ void Communicator::queue(Exchange& exchange) {
   }
   const Address workspace = workspace_->address();
   while (const std::optional<Move> move = exchange.next(workspace, stream_)) {
-    all_->group_start();
-    for (const PeerMove& peer : *move) {
-      all_->send_and_receive(static_cast<int>(peer.party * node_size_ + position_),
-                             pointer_to(workspace + peer.send_at), peer.send_bytes,
-                             pointer_to(workspace + peer.receive_at), peer.receive_bytes,
-                             static_cast<CUstream_st*>(stream_));
-    }
-    all_->group_end();
+    in_group(*all_, [&] {
+      for (const PeerMove& peer : *move) {
+        all_->send_and_receive(static_cast<int>(peer.party * node_size_ + position_),
+                               pointer_to(workspace + peer.send_at), peer.send_bytes,
+                               pointer_to(workspace + peer.receive_at), peer.receive_bytes,
+                               static_cast<CUstream_st*>(stream_));
+      }
+    });
   }
 }
 
 /// A stream whose peer has failed never becomes idle, so NCCL is asked meanwhile.
-void Communicator::wait() const {
+void Communicator::wait() try {
   using namespace std::chrono_literals;
   const auto began = std::chrono::steady_clock::now();
   while (!device_->is_idle(stream_)) {
@@ -227,6 +245,11 @@ void Communicator::wait() const {
     if (std::chrono::steady_clock::now() - began > 2ms) std::this_thread::sleep_for(20us);
   }
   all_->check();
+} catch (const Error&) {
+  // The program can abort only its own communicator, which would leave this one's kernels running.
+  has_failed_ = true;
+  if (node_) std::exchange(node_, nullptr)->abort();
+  throw;
 }
 
 void Communicator::finish() {

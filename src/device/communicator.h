@@ -31,6 +31,8 @@ class Communicator {
   bool run(const std::optional<Call>& call);
   void begin_overlap();
   void end_overlap(bool completes);
+  /// All ranks call it. Without that, the node's communicator is aborted, which waits for no rank.
+  void release();
 
  private:
   struct OpenCall {
@@ -47,12 +49,13 @@ class Communicator {
   void gather_in_node(const Call& call) const;
   Series& series_of(const Call& call);
   void queue(Exchange& exchange);
-  void wait() const;
+  void wait();
   void finish();
 
   std::unique_ptr<Nccl> all_;
   std::unique_ptr<Nccl> node_;
   bool is_set_up_ = false;
+  bool has_failed_ = false;
   Device* device_ = nullptr;
   u32 node_size_ = 1;
   u32 nodes_ = 1;

@@ -76,6 +76,8 @@ class Gpu final : public Device {
     int device = 0;
     Call<int*, int>("cuDeviceGet")(&device, ordinal);
     Call<Handle*, int>("cuDevicePrimaryCtxRetain")(&context_, device);
+    constexpr int kHasMemoryPools = 115;  // Some virtual GPUs have none.
+    Call<int*, int, int>("cuDeviceGetAttribute")(&has_pools_, kHasMemoryPools, device);
   }
 
   static Gpu& with_ordinal(int ordinal) {
@@ -110,13 +112,13 @@ class Gpu final : public Device {
   Address allocate(std::size_t bytes, Stream stream) override {
     const Current current(*this);
     Address memory = 0;
-    allocate_(&memory, bytes, stream);
+    has_pools_ != 0 ? allocate_(&memory, bytes, stream) : allocate_now_(&memory, bytes);
     return memory;
   }
 
   void free(Address memory, Stream stream) noexcept override {
     const Current current(*this);
-    free_.attempt(memory, stream);
+    has_pools_ != 0 ? free_.attempt(memory, stream) : free_when_idle_.attempt(memory);
   }
 
   void copy(Address to, Address from, std::size_t bytes, Stream stream) override {
@@ -186,6 +188,8 @@ class Gpu final : public Device {
   Call<Handle*> pop_{"cuCtxPopCurrent"};
   Call<Address*, std::size_t, Stream> allocate_{"cuMemAllocAsync"};
   Call<Address, Stream> free_{"cuMemFreeAsync"};
+  Call<Address*, std::size_t> allocate_now_{"cuMemAlloc"};
+  Call<Address> free_when_idle_{"cuMemFree"};
   Call<Address, Address, std::size_t, Stream> copy_{"cuMemcpyAsync"};
   Call<Address, unsigned char, std::size_t, Stream> fill_{"cuMemsetD8Async"};
   Call<Stream> query_{"cuStreamQuery"};
@@ -194,6 +198,7 @@ class Gpu final : public Device {
   Call<Handle, u32, u32, u32, u32, u32, u32, u32, Stream, const void**, void**> launch_{
       "cuLaunchKernel"};
   Handle context_ = nullptr;
+  int has_pools_ = 0;
   std::mutex loading_;
   std::map<std::string_view, Handle> kernels_;
   bool has_kernels_ = false;

@@ -63,6 +63,7 @@ def backend(device):
 #: Each returns the model, the optimizer and what has ``close``. Pipelines refuse devices.
 FRONT_ENDS = {
     "ddp": partial(ddp, "lossless"),
+    "ddp-host": partial(ddp, "lossless", exchange="two_shot"),
     "ddp-whole-buckets": partial(ddp, "lossless", order="rank"),
     "ddp-bf16": partial(ddp, "bf16"),
     "ddp-topk": partial(ddp, TOPK),
@@ -119,7 +120,7 @@ def compare_with_an_undelayed_run(rank, world, name, seeds):
 
 
 @pytest.mark.parametrize("name", FRONT_ENDS)
-@pytest.mark.exhaustive(except_for=["ddp", "fsdp1", "fsdp2", "gossip", "backend"])
+@pytest.mark.exhaustive(except_for=["ddp", "ddp-host", "fsdp1", "fsdp2", "gossip", "backend"])
 def test_delays_change_no_bit_however_the_session_ends(name):
     assert run(compare_with_an_undelayed_run, 4, name, range(2)) == [[]] * 4
 
@@ -154,7 +155,7 @@ def miss_the_gather(rank, world):
     device, gloo = join(), dist.new_group(backend="gloo")
     node_group._PATIENCE_AFTER_FAILURE_S = 0.1 if rank == 0 else 100
     logging.getLogger("gradwire.torch").addHandler(log := logging.handlers.BufferingHandler(9))
-    model, _, state = ddp("lossless", device)
+    model, _, state = ddp("lossless", device, exchange="two_shot")  # It gathers after the step.
     for step in range(4):
         if (step, rank) == (3, 1):
             node = state._session._connected.shares.node

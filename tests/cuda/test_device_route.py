@@ -2,12 +2,14 @@
 
 import contextlib
 import random
+from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from cuda_ranks import ON_REAL_GPU, bits, join, run
 from gradwire.torch import attach
+from gradwire.torch._session.routes.device.lane import Lane
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -31,12 +33,12 @@ class Net(nn.Module):
         x = self.embedding(tokens)
         x = self.rare(x) if uses_rare else x
         for layer in self.layers:
-            x = layer(x.relu())
+            x = layer(x.relu() * (torch.arange(x.size(1), device=x.device) < len(tokens)))
         return x.float().square().mean()
 
 
 def tokens_of(step, data, device):
-    """The embedding's gradient turns from sparse to dense."""
+    """With many tokens, the gradients turn from sparse to dense."""
     count = 3 * WORDS if step >= DENSE_FROM else 5
     return torch.randint(WORDS, (count,), generator=data).to(device)
 
@@ -96,8 +98,8 @@ def sharded_loop(seed, device, options, shape, reader=None):
         fully_shard(module, mesh=mesh, mp_policy=policy, reshard_after_forward=draw.random() < 0.7)
     state, gradients = attach(model, "lossless", **options), []
     if rank == reader:
-        last = model.layers[2].weight
-        model.layers[1].register_forward_pre_hook(
+        last = model.layers[1].weight
+        model.layers[0].register_forward_pre_hook(
             lambda _, x: x[0].register_hook(lambda _: gradients.append(last.grad.clone())) and None
         )
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
@@ -116,15 +118,15 @@ def compare_routes(rank, world, per_host, loop, seeds, *arguments):
     device, repeats = join(per_host), 0
     torch.use_deterministic_algorithms(True, warn_only=True)
     for seed in seeds:
-        delay(None)
-        expected, stats = globals()[loop](seed, device, ON_HOST, *arguments)
-        assert (stats.route, stats.padding_bytes) == ("host", 0)
         delay(seed)
         found, stats = globals()[loop](seed, device, {}, *arguments)
         assert (stats.route, stats.why_not_device) == ("device", "")
-        assert found == expected, f"seed {seed}"
         assert 0 < stats.padding_bytes < stats.sent_bytes
         repeats += stats.repeats
+        delay(None)
+        expected, stats = globals()[loop](seed, device, ON_HOST, *arguments)
+        assert (stats.route, stats.padding_bytes) == ("host", 0)
+        assert found == expected, f"seed {seed}"
     return repeats
 
 
@@ -159,8 +161,14 @@ def test_sharded_loops_have_the_gradients_of_the_hosts_route(layout):
     assert any(run(compare_routes, world, per_host, "sharded_loop", range(3), shape))
 
 
+def read_on_rank_1(rank, world, per_host, shape):
+    with mock.patch.object(Lane, "run_apart", autospec=True, side_effect=Lane.run_apart) as apart:
+        compare_routes(rank, world, per_host, "sharded_loop", [1], shape, 1)
+    return apart.call_count
+
+
 @pytest.mark.parametrize("layout", SHARDED)
 @pytest.mark.exhaustive(except_for=["fsdp-2x2", "hsdp-4x1"])
 def test_one_rank_may_read_a_gradient_during_the_backward_pass(layout):
     world, per_host, shape = SHARDED[layout]
-    assert any(run(compare_routes, world, per_host, "sharded_loop", [1], shape, 1))
+    assert run(read_on_rank_1, world, per_host, shape)[1] > 0  # It has met a repeat alone.

@@ -32,8 +32,10 @@ std::atomic<bool>& has_context(int device) {
   return flags.at(static_cast<std::size_t>(device));
 }
 
-/// Every optional feature, such as GPUDirect, is absent.
-int attribute(int* out, int name) {
+/// Every optional feature, such as GPUDirect, is absent. Only the odd devices have memory pools.
+int attribute(int* out, int name, int device) {
+  constexpr int kHasMemoryPools = 115;
+  if (name == kHasMemoryPools) return give(out, device % 2);
   constexpr int kMultiprocessorCount = 16;
   constexpr int kComputeCapabilityMajor = 75;
   constexpr int kMaxSharedMemoryPerBlock = 97;

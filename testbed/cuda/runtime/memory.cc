@@ -180,6 +180,8 @@ Functions memory_functions() {
       {"cudaMemcpyAsync", copy_async},
       {"cudaMemset", [](void* to, int x, std::size_t n) { return fill_async(to, x, n, nullptr); }},
       {"cudaMemsetAsync", fill_async},
+      {"cuMemAlloc", allocate_on_device},
+      {"cuMemFree", release_when_idle},
       {"cuMemAllocAsync", allocate_on_device},
       {"cuMemFreeAsync", release_in_stream},
       {"cuMemHostAlloc", allocate_pinned},

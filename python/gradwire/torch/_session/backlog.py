@@ -36,8 +36,8 @@ class Backlog:
         """Call this before waiting for any work."""
         self._settle(lambda t, _: t is work or (t.is_deferred and t.began < work.began), is_alone)
 
-    def settle_deferred(self) -> None:
-        self._settle(lambda transfer, _: transfer.is_deferred)
+    def settle_deferred(self, *, is_alone: bool = False) -> None:
+        self._settle(lambda transfer, _: transfer.is_deferred, is_alone)
 
     def settle_all_of(self, checker: Checker) -> None:
         self._settle(lambda transfer, its: its is checker or transfer.is_deferred)
@@ -53,6 +53,7 @@ class Backlog:
             # Deferred transfers go one by one, since a peer may wait for only the first of them.
             for _, run in itertools.groupby(due, lambda p: p[0] if p[0].is_deferred else p[1]):
                 transfers, checkers = zip(*run, strict=True)
-                checkers[0].settle(list(transfers), is_alone=is_alone)
+                if transfers[0] in self._open:  # Another one's repeat may have settled it.
+                    checkers[0].settle(list(transfers), is_alone=is_alone)
                 for transfer in transfers:
                     self._open.pop(transfer, None)

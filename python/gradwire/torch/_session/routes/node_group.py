@@ -144,7 +144,9 @@ class NodeGroup:
                 if backend is not None and backend.name() == "gloo":
                     abort_gloo(backend)
                 elif backend is not None:
-                    backend.abort()
+                    # It waits for the device, where another group's kernel may be stuck.
+                    with contextlib.suppress(TimeoutError):
+                        within(_SHUTDOWN_S, backend.abort)
 
     def _await_gathers(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds

@@ -97,6 +97,7 @@ class DeviceRoute:
             for tensor in (source, output):
                 tensor.record_stream(self.lane.stream)
             rule = self._rule(values, scale, divides=average is True)
+            only_measures = layout not in self._series
             exchange = self._exchange(layout, values, output, rule)
             self.lane.queue(exchange)
             flight = _Flight(
@@ -107,6 +108,8 @@ class DeviceRoute:
             flight.queued.record()
         self._flights[transfer] = flight
         context.backlog.add(transfer, self)
+        if only_measures and transfer.is_deferred:  # No rank may meet its sure repeat alone.
+            context.backlog.settle(transfer)
 
     def _rule(self, values: torch.Tensor, scale: Scale | None, *, divides: bool) -> _core.SumRule:
         """Where a rule cannot give the bits that DDP expects, the values are scaled here."""
@@ -170,6 +173,8 @@ class DeviceRoute:
 
     def _repeat(self, flight: _Flight, is_alone: bool) -> None:
         flight.has_repeated = True
+        if not flight.transfer.is_deferred:  # A peer that waits for one of those would not join.
+            self._context.backlog.settle_deferred(is_alone=True)
         with collective_errors(), torch.inference_mode():
             if flight.transfer.is_deferred and self.lane.is_any(is_alone):
                 self.lane.run_apart(flight.exchange)
