@@ -202,7 +202,7 @@ def exchange_beside_a_slow_layer(rank, world, spec, per_host):
     return overlaps
 
 
-@pytest.mark.parametrize(("spec", "per_host"), [("topk", 2), ("qsgd", 1), ("lossless", 2)])
+@pytest.mark.parametrize(("spec", "per_host"), [("topk", 2), ("qsgd", 1), ("lossless(level=0)", 2)])
 def test_buckets_are_exchanged_during_the_backward_pass_with_one_queue(spec, per_host):
     """The stand-in would wait at a new shape, so all ranks select the same number of elements."""
     world = 2 * per_host
