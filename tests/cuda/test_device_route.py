@@ -172,3 +172,73 @@ def read_on_rank_1(rank, world, per_host, shape):
 def test_one_rank_may_read_a_gradient_during_the_backward_pass(layout):
     world, per_host, shape = SHARDED[layout]
     assert run(read_on_rank_1, world, per_host, shape)[1] > 0  # It has met a repeat alone.
+
+
+def blocking_loop(seed, device, options, where):
+    """Rank 1 needs a repeat while the others wait for it in a collective of the script's."""
+    data, seen = torch.Generator().manual_seed(dist.get_rank()), []
+    torch.manual_seed(seed)
+    model = Net().to(device)
+    for module in (*model.layers, model):
+        fully_shard(module)
+    state, layer = attach(model, "lossless", timeout=60, **options), model.layers[1]
+
+    def read_and_meet(read):
+        if dist.get_rank() == 1:
+            seen.append(read().cpu())
+        dist.all_reduce(one := torch.ones(1, device=device))
+        assert one.item() == dist.get_world_size()
+
+    def read_gradient():
+        return layer.weight.grad.to_local()
+
+    def read_weight(handle):
+        handle.wait()
+        return layer.weight.detach()
+
+    if where == "gradient":
+        model.layers[0].register_forward_pre_hook(
+            lambda _, x: x[0].register_hook(lambda _: read_and_meet(read_gradient)) and None
+        )
+    layer.weight.detach().mul_(where == "gradient")
+    for step in (0, 1, DENSE_FROM):
+        model.zero_grad()
+        model(tokens_of(step, data, device)).backward()
+    if where == "unshard":
+        layer.weight.detach().to_local().copy_(torch.randn(layer.weight.to_local().shape))
+        handle = layer.unshard(async_op=True)
+        read_and_meet(lambda: read_weight(handle))
+        seen.append(read_weight(handle).cpu())
+    state.close()
+    return bits(seen), state.stats()
+
+
+def meet_while_rank_1_waits(rank, world, where):
+    with mock.patch.object(Lane, "run_apart", autospec=True, side_effect=Lane.run_apart) as apart:
+        compare_routes(rank, world, 1, "blocking_loop", [1], where)
+    return apart.call_count
+
+
+@pytest.mark.parametrize("where", ["gradient", "unshard"])
+def test_a_repeat_does_not_need_a_peer_that_is_in_the_scripts_own_collective(where):
+    assert all(run(meet_while_rank_1_waits, 2, where))
+
+
+def close_after_a_prefetch(rank, world):
+    device = join(1)
+    torch.manual_seed(0)
+    model = Net().to(device)
+    expected = model.layers[1].weight.detach().clone()
+    for module in (*model.layers, model):
+        fully_shard(module)
+    state = attach(model, "lossless")
+    model(torch.arange(5, device=device)).backward()
+    handle = model.layers[1].unshard(async_op=True)
+    torch.cuda.synchronize()
+    state.close()
+    handle.wait()
+    return torch.equal(model.layers[1].weight, expected)
+
+
+def test_weights_that_have_arrived_outlast_close():
+    assert all(run(close_after_a_prefetch, 2))

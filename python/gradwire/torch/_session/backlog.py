@@ -2,15 +2,17 @@
 
 One whose messages did not fit is repeated, which all ranks must start in one order with their other
 collectives. They check at the same points of the program, with one exception: a rank may read a
-gradient that FSDP2 has deferred, and so wait for it alone. It then depends on its peers, and they
-therefore check their deferred transfers before they block on anything that has begun later.
+gradient that FSDP2 has deferred, or wait for an asynchronous ``unshard``, alone. It then depends on
+its peers. They therefore check their deferred transfers before they block on anything that has
+begun later, and from another thread if they are busy elsewhere.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from gradwire.torch._session.transfer import Pending, Transfer
@@ -41,6 +43,14 @@ class Backlog:
 
     def settle_all_of(self, checker: Checker) -> None:
         self._settle(lambda transfer, its: its is checker or transfer.is_deferred)
+
+    @contextlib.contextmanager
+    def if_idle(self) -> Iterator[bool]:
+        """Yield whether no other thread is checking transfers, and keep it so."""
+        with contextlib.ExitStack() as held:
+            if is_idle := self._lock.acquire(blocking=False):
+                held.callback(self._lock.release)
+            yield is_idle
 
     def drop_all_of(self, checker: Checker) -> None:
         self._open = {t: its for t, its in list(self._open.items()) if its is not checker}

@@ -451,6 +451,8 @@ class Session:
         if (own := self._connected) is None:
             self._supervisor.close()
             return
+        if own.device is not None:
+            own.device.end_arrived()
         is_cut_short = own.supervisor.has_open_work
         own.supervisor.close()  # This comes first, so that no share of an aborted sum is sent.
         if own.shares is not None:

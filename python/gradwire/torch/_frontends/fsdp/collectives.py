@@ -81,9 +81,19 @@ class Collectives:
         self.hops[ranks] = LossyHop(self.sessions[ranks], shards, scatters)
 
     def all_gather(
-        self, layout: Layout, output: torch.Tensor, source: torch.Tensor, group: Group, plain: Plain
+        self,
+        layout: Layout,
+        output: torch.Tensor,
+        source: torch.Tensor,
+        group: Group,
+        plain: Plain,
+        *,
+        is_async: bool = False,
     ) -> dist.Work | None:
-        """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap."""
+        """Start an all-gather. FSDP waits only when it needs the result, so prefetches overlap.
+
+        is_async: the script has a handle, for which each rank may wait at a point of its own.
+        """
         session = self.session_for(group, layout, source)
         if _compat.backward_pass_id() is not None:
             self._active.add(ranks_of(group))
@@ -93,7 +103,8 @@ class Collectives:
         own = output.view(session.world, -1)[session.rank]
         if own.data_ptr() != source.data_ptr():
             own.copy_(source)
-        return _Work(partial(self.wait, InFlight(session, session.start(layout, output))))
+        transfer = session.start(layout, output, is_deferred=is_async)
+        return _Work(partial(self.wait, InFlight(session, transfer), is_async))
 
     def reduce(
         self,

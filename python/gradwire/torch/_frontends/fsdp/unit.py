@@ -132,7 +132,9 @@ class Unit:
         layout = self._layout(ALL_GATHER, input_tensor, self._part.fsdp_params)
         layout = layout._replace(sends_deltas=self._state.options.gather == "delta")
         plain = partial(self._plain.all_gather, async_op=async_op)
-        return self._state.all_gather(layout, output_tensor, input_tensor, group, plain)
+        return self._state.all_gather(
+            layout, output_tensor, input_tensor, group, plain, is_async=async_op
+        )
 
     def _post_backward(self, *unused: object) -> None:
         state, part = self._state, self._part

@@ -1,7 +1,7 @@
 """``start`` only queues work on the device. ``settle`` waits for it, and repeats what did not fit.
 
-Both run on the caller's thread, so NCCL sees one order of collectives. The sums have the bits that
-``host.py`` and ``node_shares.py`` give.
+Only the caller's thread calls NCCL, so that it sees one order of collectives. The sums have the
+bits that ``host.py`` and ``node_shares.py`` give.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from functools import partial
 import torch
 
 from gradwire import _core
-from gradwire.errors import CorruptError
+from gradwire.errors import CorruptError, GradwireError
 from gradwire.torch import _compat
+from gradwire.torch._comm import finalizers
 from gradwire.torch._comm.peers import collective_errors
 from gradwire.torch._layout import ALL_GATHER, ALL_REDUCE, REDUCE_SCATTER, Layout
 from gradwire.torch._lossy.tensors import CODED
@@ -29,7 +30,10 @@ from gradwire.torch._session.routes.node_group import NodeGroup
 from gradwire.torch._session.step import Step
 from gradwire.torch._session.supervisor import Job, Supervisor
 from gradwire.torch._session.transfer import Operands, Scale, Stage, Transfer
+from gradwire.torch._session.watch import Watch
 from gradwire.torch.reference import gloo_chunk_elements
+
+_OVERDUE_S = 1.0  # after its arrival, when a deferred transfer is settled without the caller
 
 
 @dataclass
@@ -40,6 +44,7 @@ class _Flight:
     gather: Job | None  #: completes the operation inside the node
     queued: torch.Event
     has_repeated: bool = False
+    arrived: float | None = None  #: when the watch first saw that ``queued`` had passed
 
     @property
     def gathers_early(self) -> bool:
@@ -67,6 +72,8 @@ class DeviceRoute:
         self._series: dict[Layout, _core.DeviceSeries] = defaultdict(_core.DeviceSeries)
         self._flights: dict[Transfer, _Flight] = {}
         self._numbers = itertools.count()
+        self._watch = Watch(self._settle_overdue)
+        self._close_watch = finalizers.register(self, self._watch.close)
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         source = operands.source
@@ -80,7 +87,7 @@ class DeviceRoute:
         transfer.layout = layout = transfer.layout._replace(is_split=self._node is not None)
         transfer.awaited_since = None  # It stays open for as long as the backward pass takes.
         self._agreements.require(layout)
-        if any(other.is_deferred and other.layout == layout for other in self._flights):
+        if any(other.is_deferred and other.layout == layout for other in list(self._flights)):
             context.backlog.settle_deferred()  # All ranks must predict from the same sizes.
         self._step.note_exchange(transfer)
         scale = average(self._supervisor.maximum) if callable(average) else None
@@ -108,8 +115,10 @@ class DeviceRoute:
             flight.queued.record()
         self._flights[transfer] = flight
         context.backlog.add(transfer, self)
-        if only_measures and transfer.is_deferred:  # No rank may meet its sure repeat alone.
+        if only_measures and layout.is_last is None:  # No rank may meet its sure repeat alone.
             context.backlog.settle(transfer)
+        elif transfer.is_deferred:
+            self._watch.wake()
 
     def _rule(self, values: torch.Tensor, scale: Scale | None, *, divides: bool) -> _core.SumRule:
         """Where a rule cannot give the bits that DDP expects, the values are scaled here."""
@@ -148,6 +157,18 @@ class DeviceRoute:
         self._supervisor.where = transfers[-1].where
         flights = [self._flights[transfer] for transfer in transfers]
         self._supervisor.guarded(partial(self._settle, flights, is_alone))
+
+    def _settle_overdue(self) -> bool:
+        """A peer may need a repeat while our caller waits for that peer in a call of its own."""
+        deferred = [
+            flight for flight in self._flights.copy().values() if flight.transfer.is_deferred
+        ]
+        for flight in itertools.takewhile(lambda flight: flight.queued.query(), deferred):
+            flight.arrived = flight.arrived or time.monotonic()
+            if time.monotonic() - flight.arrived >= _OVERDUE_S:
+                with contextlib.suppress(GradwireError):  # The caller gets it from the transfer.
+                    self._context.backlog.settle(flight.transfer, is_alone=True)
+        return bool(deferred) and self._supervisor.error is None
 
     def _settle(self, flights: list[_Flight], is_alone: bool) -> None:
         began, unchecked = time.monotonic(), flights
@@ -216,7 +237,16 @@ class DeviceRoute:
     def forget(self, layout: Layout) -> None:
         self._series.pop(layout, None)
 
+    def end_arrived(self) -> None:
+        """End the transfers that need nothing more from a peer, such as an unused prefetch."""
+        with contextlib.suppress(GradwireError), self._context.backlog.if_idle() as is_idle:
+            for flight in list(self._flights.values()) if is_idle else ():
+                if not flight.gathers_early and flight.queued.query() and _has_fitted(flight):
+                    self._finish(flight)
+            self._context.backlog.drop_all_of(self)
+
     def close(self) -> None:
+        self._close_watch()
         self._context.backlog.drop_all_of(self)
         self._flights = {}
         self.lane.close()
