@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from typing import Any
 
 import gradwire.torch
 import torch
@@ -23,7 +24,7 @@ from bench.gpu import ranks
 from testbed import links
 
 #: The options of ``attach``. "host" is the route that does not use the kernels.
-CONTENDERS: dict[str, tuple[str, dict[str, int]] | None] = {
+CONTENDERS: dict[str, tuple[str, dict[str, Any]] | None] = {
     "nccl": None,
     "lossless": ("lossless", {}),
     "auto": ("auto", {}),

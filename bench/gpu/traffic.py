@@ -10,6 +10,7 @@ import hashlib
 import itertools
 import sys
 from collections.abc import Iterator
+from typing import Any
 
 import gradwire.torch
 import torch
@@ -55,7 +56,7 @@ TASKS: dict[str, type[Task]] = {
 }
 
 
-def train(args: argparse.Namespace, precision: str, **options: int) -> Iterator[nn.Module]:
+def train(args: argparse.Namespace, precision: str, **options: Any) -> Iterator[nn.Module]:
     """Yield the model after each backward pass."""
     task, device = TASKS[args.task](), torch.device("cuda", 0)
     dtype = torch.bfloat16 if precision == "bf16" else torch.float32
@@ -67,7 +68,7 @@ def train(args: argparse.Namespace, precision: str, **options: int) -> Iterator[
     else:
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     state = gradwire.torch.attach(model, "lossless", **options)
-    optimizer = task.optimizer(model.parameters())
+    optimizer = (torch.optim.SGD if args.sgd else task.optimizer)(model.parameters())
     batches = itertools.islice(task.batches(0, dist.get_world_size()), args.steps)
     for step, shares in enumerate(batches):
         inputs, targets = (tensor.to(device) for tensor in shares[dist.get_rank()])
@@ -125,6 +126,7 @@ def main() -> None:
     )
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--fsdp", action="store_true", help="FSDP2 instead of DDP")
+    parser.add_argument("--sgd", action="store_true", help="saves the optimizer's memory")
     parser.add_argument("--check", action="store_true", help="compare with the host's route")
     args = parser.parse_args()
     if ranks.is_rank():

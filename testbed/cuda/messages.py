@@ -12,12 +12,18 @@ def encode(values: torch.Tensor) -> bytes:
         _core.DeviceSeries(),
         _core.DeviceOperation.all_gather,
         str(values.dtype).removeprefix("torch."),
-        *(0, values.data_ptr(), len(values)),
-        *(0, 2, _core.SumRule(), 0),
+        0,  # An all-gather has no input.
+        values.data_ptr(),
+        len(values),
+        0,  # the first party
+        2,
+        _core.SumRule(),
+        0,
     )
     workspace = torch.zeros(exchange.workspace_bytes, dtype=torch.uint8, device=values.device)
-    (move,) = exchange.next(workspace.data_ptr(), stream.cuda_stream)
-    slot = workspace[move.send_at :].cpu().numpy().tobytes()
+    moves = exchange.next(workspace.data_ptr(), stream.cuda_stream)
+    assert moves is not None
+    slot = workspace[moves[0].send_at :].cpu().numpy().tobytes()
     if int.from_bytes(slot[4:8], "little") != len(values):
         raise ValueError("an exchange would cut this tensor into several messages")
     return bytes(slot[: 8 * int.from_bytes(slot[:4], "little")])

@@ -85,7 +85,7 @@ class _Connected:
             self.why_not_device = gpu
             return
         assert device is not None
-        node, self.why_not_device = self.shares and self.shares.node, ""
+        node, self.why_not_device = self.shares.node if self.shares else None, ""
         self.device = DeviceRoute(
             context, self.supervisor, self.agreements, self.step, node, gpu, device
         )
