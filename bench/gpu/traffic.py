@@ -81,6 +81,7 @@ def train(args: argparse.Namespace, precision: str, **options: Any) -> Iterator[
         optimizer.param_groups[0]["lr"] = task.rate_at(step, args.steps)
         optimizer.step()
         optimizer.zero_grad()
+        torch.cuda.empty_cache()  # All ranks share one device, or the host's memory.
     held = torch.cuda.memory_allocated()
     state.close()
     args.held_bytes = held - torch.cuda.memory_allocated()
