@@ -269,7 +269,7 @@ fi
 nvidia=(nvidia-nccl-cu13==2.32.7 nvidia-libnvcomp-cu13==6.0.0.12 nvidia-cuda-cccl)
 if [ -n "$gpu" ] && [ "$(cat build/nvidia/.setup 2>/dev/null)" != "${nvidia[*]}" ]; then
   echo "setup: installing NCCL and nvCOMP into build/nvidia"
-  rm -rf build/nvidia
+  rm -rf build/nvidia && mkdir -p build/nvidia
   "${install[@]}" --no-deps --target build/nvidia "${nvidia[@]}"
   printf '%s' "${nvidia[*]}" >build/nvidia/.setup
 fi

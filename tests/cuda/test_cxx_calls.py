@@ -32,6 +32,7 @@ def test_the_example_trains(nodes, outcome):
     assert printed.count(outcome) == 2
 
 
+@pytest.mark.mpi  # An installation has MPI's library too.
 def test_nvcc_compiles_the_example_against_an_installation(tmp_path):
     cuda, prefix = ROOT / "build/nvcc/nvidia/cu13", tmp_path / "prefix"
     nccl, cccl = ROOT / "build/nvidia/nvidia/nccl", ROOT / "build/nvidia/nvidia/cu13/include"

@@ -84,6 +84,7 @@ def test_every_example_is_tested() -> None:
         "CMakeLists.txt",
         "c_round_trip.c",
         "cpp_round_trip.cc",
+        "cuda_train",
         "libtorch",
         "mpi_average.cc",
         "mpi_train",
