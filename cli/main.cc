@@ -321,27 +321,6 @@ void add_bench(CLI::App& app, int& exit_code) {
               [flags] { return flags->compares ? run_bench_compare(*flags) : run_bench(*flags); });
 }
 
-void add_train_tables(CLI::App& app, int& exit_code) {
-  CLI::App* const command =
-      app.add_subcommand("train-tables", "For maintainers: rebuild the built-in code tables");
-  const auto flags = std::make_shared<TrainFlags>();
-  add_files(*command, flags->files, "Files, folders (all tensor files in them), - for stdin");
-  command->add_option("--tables", flags->tables, "Tables per alphabet")
-      ->check(CLI::Range(1, 4096))
-      ->capture_default_str();
-  add_path(*command, "-o,--output", flags->output.output, "Output file (default: stdout)");
-  command->add_flag("-f,--force", flags->output.force, "Overwrite the file");
-  command->add_flag("-q,--quiet", flags->output.quiet, "No progress bar");
-  add_codec_flags(*command, flags->codec);
-  command->add_option("--coder", flags->coder, "Entropy coder: auto, huffman, ans or stored")
-      ->capture_default_str();
-  command->add_option("--zeros", flags->zeros, "Zero coding: auto, none, in-band, runs or bitmap")
-      ->capture_default_str();
-  command->add_flag("--no-pairs", flags->no_pairs, "Do not code neighbouring symbols jointly");
-  add_raw_flags(*command, flags->raw);
-  when_chosen(*command, exit_code, [flags] { return run_train_tables(*flags); });
-}
-
 void add_methods(CLI::App& app, int& exit_code) {
   CLI::App* const command =
       app.add_subcommand("methods", "List the compression methods, or the parameters of one");
@@ -449,7 +428,6 @@ int run(int argc, char** argv) {
   add_verify(app, exit_code);
   add_info(app, exit_code);
   add_bench(app, exit_code);
-  add_train_tables(app, exit_code);
   add_methods(app, exit_code);
   add_status(app, exit_code);
   app.footer(std::string(kShorthandHelp) + kFooter);

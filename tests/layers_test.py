@@ -56,7 +56,6 @@ LOSSLESS_PARTS: dict[str, set[str]] = {
     "planes": {"chunk"},
     "scaled": {"chunk"},
     "planning": {"chunk", *PIPELINES},
-    "table_trainer": {"planning", "scaled"},
     "tensor_encoder": {"chunk", "planning", *PIPELINES},
     "repeats": {"chunk", "planes", "tensor_encoder"},  # Its chunks may hold other bodies.
     "tensor_decoder": {"chunk", "repeats", *PIPELINES},
@@ -103,7 +102,7 @@ FOR_BINDINGS |= {"base/name_patterns.h", "base/memory_limits.h", "transport/tcp.
 FOR_BINDINGS |= {"methods/experimental/mpd/block_mask.h", "methods/policy/planner.h"}
 FOR_BINDINGS |= {f"device/{name}.h" for name in ("exchange", "planner", "trials")}
 #: Likewise for the command and the bindings.
-FOR_TOOLS = {"api/gennorm_study.h", "api/tables.h", "base/environment.h", "base/threads/cores.h"}
+FOR_TOOLS = {"api/gennorm_study.h", "base/environment.h", "base/threads/cores.h"}
 FOR_TOOLS |= {"base/mapping.h"}
 FOR_TOOLS |= {"store/run_folder.h"}
 FOR_BINDINGS |= {f"training/{path.name}" for path in (ROOT / "src/training").glob("*.h")}

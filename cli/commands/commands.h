@@ -99,18 +99,6 @@ struct BenchFlags {
 int run_bench(const BenchFlags& flags);
 int run_bench_compare(const BenchFlags& flags);
 
-struct TrainFlags {
-  std::vector<std::string> files;
-  unsigned tables = 8;
-  std::string coder = "auto";
-  std::string zeros = "auto";
-  bool no_pairs = false;
-  CodecFlags codec;
-  RawFlags raw;
-  OutputFlags output;
-};
-int run_train_tables(const TrainFlags& flags);
-
 /// An empty name lists all methods.
 int run_methods(const std::string& name);
 

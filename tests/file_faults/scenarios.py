@@ -109,7 +109,6 @@ SCENARIOS = {
     "delta": Scenario("delta -f in/new in/old -o out", "deltas"),
     "apply": Scenario("apply -f in/old in/deltas -o out", "old"),
     "apply-in-place": Scenario(f"apply --in-place {FILE} in/delta.gw", "old-file"),
-    "train-tables": Scenario(f"train-tables -f in/new-file --tables 1 -o out/{INDEX}.gw", "deltas"),
     "rewind": Scenario("delta --chain out in/old-file --version 1 --rewind", "tensors"),
     "prune": Scenario("prune out --keep 1", "folders"),
     "python-save": Scenario(lambda: gradwire.save(weights(1), f"out/{INDEX}.gw"), "old-packed"),

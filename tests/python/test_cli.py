@@ -334,15 +334,8 @@ def test_methods_and_help_and_version_are_printed() -> None:
     assert b"topk" in listed
     assert b"keep=" in run("methods", "topk").stdout
     assert b"gradwire 0" in run("--version").stdout
-    commands = ["compress", "decompress", "verify", "info", "bench", "train-tables", "methods"]
+    commands = ["compress", "decompress", "verify", "info", "bench", "methods"]
     for command in commands:
         assert b"Exit codes" in run(command, "--help").stdout
 
 
-def test_train_tables_writes_a_family_with_its_provenance(tmp_path: Path) -> None:
-    out = tmp_path / "family.inc"
-    run("train-tables", SAMPLES[0], "--tables", 2, "-o", out)
-    digest = xxhash.xxh3_64_hexdigest(SAMPLES[0].read_bytes())
-    line = next(line for line in out.read_text().splitlines() if SAMPLES[0].name in line)
-    assert line.startswith("//")
-    assert line.endswith(f" XXH3-64 {digest})")

@@ -84,7 +84,6 @@ def file_names():
         ("apply --in-place old.npy delta.gw", "old.npy"),
         ("verify packed.gw", "packed.gw"),
         ("info new.npy", "new.npy"),
-        ("train-tables new.npy -o out", "new.npy"),
     ],
 )
 def test_every_command_notices_a_change(command, name, change):

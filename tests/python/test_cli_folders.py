@@ -305,7 +305,6 @@ def test_arguments_that_cannot_be_honoured_are_refused_and_change_nothing():
         "delta x.npy y.npy -f -o x.npy": "its own input",
         "delta - - -o d.gw": "stdin",
         "delta --chain store x.npy --rewind": "--version",
-        "train-tables x.npy -f -o x.npy": "inputs",
     }.items():
         assert word.encode() in run(*command.split(), code=1).stderr, command
         assert snapshot(Path()) == before, command

@@ -399,7 +399,6 @@ def test_unpacking_a_run_spares_its_store(store):
         f"delta -f a/w.npy b/w.npy -o {ANCHOR}",
         "apply -f --in-place run/versions/manifest.json x.gw",
         f"checkout -f run/versions -o {ANCHOR}",
-        f"train-tables -f a/w.npy -o {ANCHOR}",
     ],
 )
 def test_a_file_of_a_store_is_neither_removed_nor_replaced(line):

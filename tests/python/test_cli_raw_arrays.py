@@ -56,7 +56,7 @@ def test_a_lossy_method_spares_text_that_is_named_npy():
 
 @pytest.mark.parametrize(
     ("command", "code"),
-    [("compress", 0), ("bench", 1), ("train-tables -o t", 1), ("delta --chain store", 1)],
+    [("compress", 0), ("bench", 1), ("delta --chain store", 1)],
 )
 @pytest.mark.parametrize("is_pickle", [False, True])
 def test_dtype_is_advised_for_raw_values_but_not_for_a_pickle(command, code, is_pickle):

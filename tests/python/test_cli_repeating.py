@@ -70,7 +70,6 @@ def state_of(folder):
         "checkout -f store -o old/",
         "checkout store -o out.safetensors",
         "prune store --keep 1",
-        "train-tables new.npy --tables 1 -o out",
     ],
 )
 @pytest.mark.exhaustive(
@@ -82,7 +81,6 @@ def state_of(folder):
         "checkout -f store -o old/-kill",
         "checkout store -o out.safetensors-full disk",
         "prune store --keep 1-full disk",
-        "train-tables new.npy --tables 1 -o out-full disk",
     ]
 )
 def test_a_command_is_finished_by_repeating_it(start, tmp_path, monkeypatch, command, failure):

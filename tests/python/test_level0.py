@@ -75,5 +75,3 @@ def test_the_command_line_round_trips_a_file(tmp_path: Path) -> None:
     run("decompress", packed, "-o", back).check_returncode()
     assert back.read_bytes() == source.read_bytes()
     assert "cascade" in run("info", packed, "--json").stdout
-    refused = run("train-tables", source, "-o", tmp_path / "tables", "--level", "0")
-    assert "level 0 uses no code tables" in refused.stderr

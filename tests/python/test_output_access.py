@@ -48,7 +48,6 @@ COMMANDS = {
     "delta --chain out/store new": ["new/w.safetensors", "new"],
     "checkout store -o out/w.safetensors": ["store/00000000.anchor.gw", "store"],
     "checkout store -o out/sub/": ["store/00000000.anchor.gw", "store"],
-    "train-tables new -o out/tables": ["new/w.safetensors", "new"],
 }
 
 

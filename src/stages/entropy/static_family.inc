@@ -1,6 +1,6 @@
-// Written by `gradwire train-tables`; do not edit. One table a line, in ascending id:
+// Part of the format; do not edit. One table a line, in ascending id:
 //   {id, alphabet, pairs, {frequencies of symbol 0, 1, ..., which sum to 4096}},
-// gradwire 0.1.0 train-tables --tables 32 --level 2 --coder auto
+// They are the K-means centers, 32 for each use, of the histograms of level 2 for these files:
 //   gpt-bf16-mid-r1.safetensors (41 tensors, 2,331,848 bytes)
 //   gpt-bf16-early.safetensors (41 tensors, 2,331,824 bytes)
 //   gpt-bf16amp-mid-r0.safetensors (37 tensors, 2,366,032 bytes)

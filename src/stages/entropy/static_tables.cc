@@ -66,17 +66,4 @@ std::span<const StaticCode* const> static_codes(unsigned alphabet, bool pairs) {
   return found->second;
 }
 
-Bytes canonical_bytes(std::span<const StaticTable> tables) {
-  Bytes bytes;
-  ByteWriter out(bytes);
-  for (const StaticTable& table : tables) {
-    out.u64(table.id);
-    out.u16(static_cast<std::uint16_t>(table.alphabet));
-    out.u8(table.pairs ? 1 : 0);
-    const unsigned symbols = table.pairs ? kMaxSymbols : table.alphabet;
-    for (unsigned s = 0; s < symbols; ++s) out.u16(table.frequencies[s]);
-  }
-  return bytes;
-}
-
 }  // namespace gradwire::entropy

@@ -1,5 +1,5 @@
 // The tables that are shipped with the library (docs/spec/format.md 4.5): a frame names one by
-// its id. In: static_family.inc, written by `gradwire train-tables`. Out: code lengths and
+// its id. In: static_family.inc. Out: code lengths and
 // frequencies. Assumes: ids are never reused, and a table never changes once it has been released.
 #pragma once
 
@@ -38,9 +38,5 @@ const StaticCode& static_code(const StaticTable& table);
 
 /// Those of all tables for a kind of sequence, in ascending id.
 std::span<const StaticCode* const> static_codes(unsigned alphabet, bool pairs);
-
-/// The bytes that the family's hash is over: for each table u64 id, u16 alphabet, u8 pairs and its
-/// frequencies, u16 each: `alphabet` of them, with pairs 256.
-Bytes canonical_bytes(std::span<const StaticTable> tables);
 
 }  // namespace gradwire::entropy

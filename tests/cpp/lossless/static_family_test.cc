@@ -1,11 +1,8 @@
-// Prebuilt tables: training them, and what they do for small tensors.
-#include "lossless/table_trainer.h"
-
+// Prebuilt tables, and what they do for small tensors.
 #include <cstring>
 #include <fstream>
 #include <iterator>
 #include <map>
-#include <numeric>
 #include <random>
 #include <string>
 #include <vector>
@@ -13,7 +10,6 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "api/tables.h"
 #include "base/hash.h"
 #include "gradwire/compress.h"
 #include "gradwire/frame.h"
@@ -26,24 +22,6 @@ namespace {
 
 using entropy::StaticTable;
 using ::testing::HasSubstr;
-
-/// bf16 values whose magnitudes spread over some octaves, as gradients do.
-Tensor made_up_tensor(std::vector<std::uint64_t> shape, std::uint64_t seed) {
-  std::mt19937_64 random(seed);
-  Tensor tensor{DType::bf16, shape, {}};
-  const std::uint64_t n =
-      std::accumulate(shape.begin(), shape.end(), std::uint64_t{1}, std::multiplies<>());
-  for (std::uint64_t i = 0; i < n; ++i) {
-    double sum = -6;
-    for (int k = 0; k < 12; ++k) sum += static_cast<double>(random() >> 11) * 0x1p-53;
-    const auto value = static_cast<float>(sum * 1e-3);
-    std::uint32_t word = 0;
-    std::memcpy(&word, &value, sizeof word);
-    tensor.data.push_back(static_cast<std::uint8_t>(word >> 16 & 255));
-    tensor.data.push_back(static_cast<std::uint8_t>(word >> 24));
-  }
-  return tensor;
-}
 
 TensorView view(const Tensor& tensor) { return {tensor.dtype, tensor.shape, tensor.data}; }
 
@@ -81,13 +59,39 @@ std::vector<Tensor> sample_tensors(const std::string& name) {
   return tensors;
 }
 
+/// At most `most` pieces of about `bytes`: whole rows where a row fits, and otherwise parts of one.
+std::vector<Tensor> cut_pieces(const TensorView& tensor, std::size_t bytes, std::size_t most) {
+  std::vector<Tensor> pieces;
+  if (tensor.data.size() <= bytes) return pieces;
+  const std::size_t width = element_size(tensor.dtype);
+  const std::uint64_t rows = tensor.shape.size() < 2 ? 1 : tensor.shape[0];
+  const auto row = static_cast<std::size_t>(tensor.data.size() / rows);
+  const bool in_rows = rows > 1 && row <= bytes;
+  const std::size_t unit = in_rows ? row : width;
+  const std::size_t size = bytes / unit * unit;
+  // Parts of a row must not go on in the next one: each has bytes / size parts and a rest.
+  const std::size_t a_row = in_rows ? tensor.data.size() / size : row / size;
+  const std::size_t count = in_rows ? a_row : a_row * static_cast<std::size_t>(rows);
+  const std::size_t taken = std::min(most, count);
+  for (std::size_t k = 0; k < taken; ++k) {
+    const std::size_t piece = k * count / taken;
+    const std::size_t at = in_rows ? piece * size : piece / a_row * row + piece % a_row * size;
+    Tensor cut{tensor.dtype, {size / unit}, {}};
+    if (in_rows) cut.shape.insert(cut.shape.end(), tensor.shape.begin() + 1, tensor.shape.end());
+    const auto part = tensor.data.subspan(at, size);
+    cut.data.assign(part.begin(), part.end());
+    pieces.push_back(std::move(cut));
+  }
+  return pieces;
+}
+
 /// Tensors of 0.5 KiB to 16 KiB that the family was not trained on.
 std::vector<Tensor> small_tensors() {
   std::vector<Tensor> small;
   for (const char* name : {"gpt-bf16-mid-r0", "resnet18-bf16-mid-r0"}) {
     for (const Tensor& tensor : sample_tensors(name)) {
       for (std::size_t bytes = 512; bytes <= 16384; bytes *= 2) {
-        for (Tensor& piece : lossless::cut_pieces(view(tensor), bytes, 2)) {
+        for (Tensor& piece : cut_pieces(view(tensor), bytes, 2)) {
           small.push_back(std::move(piece));
         }
       }
@@ -102,104 +106,19 @@ std::vector<std::uint8_t> compressed(const Tensor& tensor, Tables tables) {
   return compress(view(tensor), options);
 }
 
-lossless::HistogramCollector trained_collector() {
-  lossless::HistogramCollector collector{CompressOptions{}};
-  collector.add(view(made_up_tensor({64, 128}, 1)));
-  collector.add(view(made_up_tensor({32, 16, 3, 3}, 2)));
-  collector.add(view(made_up_tensor({700}, 3)));
-  return collector;
-}
-
-TEST(CutPieces, AreWholeRowsWhereARowFits) {
-  const Tensor tensor = made_up_tensor({64, 96, 2}, 1);
-  const auto pieces = lossless::cut_pieces(view(tensor), 1024, 100);
-  ASSERT_EQ(pieces.size(), 64u / 2);  // a row has 384 bytes
-  for (std::size_t k = 0; k < pieces.size(); ++k) {
-    EXPECT_EQ(pieces[k].shape, (std::vector<std::uint64_t>{2, 96, 2}));
-    ASSERT_EQ(pieces[k].data.size(), 768u);
-    EXPECT_EQ(std::memcmp(pieces[k].data.data(), tensor.data.data() + 768 * k, 768), 0);
-  }
-}
-
-TEST(CutPieces, ArePartsOfOneRowWhereItDoesNot) {
-  const Tensor tensor = made_up_tensor({3, 700}, 1);
-  const auto pieces = lossless::cut_pieces(view(tensor), 512, 100);
-  ASSERT_EQ(pieces.size(), 3u * 2);  // a row has 1400 bytes
-  EXPECT_EQ(pieces[3].shape, (std::vector<std::uint64_t>{256}));
-  EXPECT_EQ(std::memcmp(pieces[3].data.data(), tensor.data.data() + 1400 + 512, 512), 0);
-  EXPECT_EQ(lossless::cut_pieces(view(tensor), 512, 2).size(), 2u);
-  EXPECT_TRUE(lossless::cut_pieces(view(tensor), 3 * 1400, 100).empty()) << "that is the whole";
-}
-
-TEST(ClusterTables, SeparateWhatDiffers) {
-  std::vector<entropy::ScaledHistogram> members;
-  for (std::uint32_t i = 0; i < 100; ++i) {
-    std::vector<std::uint32_t> counts(16, 1);
-    counts[i < 60 ? 2 : 11] = 500 + i;
-    members.push_back(entropy::scale_histogram(counts));
-  }
-  const auto tables = entropy::cluster_tables(members, 16, 2);
-  ASSERT_EQ(tables.size(), 2u);
-  EXPECT_GT(tables[0][2], 3500) << "the one with the most members comes first";
-  EXPECT_GT(tables[1][11], 3500);
-  EXPECT_EQ(entropy::cluster_tables(members, 16, 1).size(), 1u);
-  EXPECT_TRUE(entropy::cluster_tables({}, 16, 4).empty());
-}
-
-TEST(ClusterTables, StopWhenNothingIsLeftToGain) {
-  const std::vector<std::uint32_t> counts(16, 10);
-  const std::vector<entropy::ScaledHistogram> members(20, entropy::scale_histogram(counts));
-  EXPECT_EQ(entropy::cluster_tables(members, 16, 8).size(), 1u);
-}
-
-TEST(TableTrainer, CodesEverySymbolWithEveryTable) {
-  const auto family = trained_collector().family(4);
-  ASSERT_FALSE(family.empty());
-  std::uint64_t previous = 0;
-  for (const StaticTable& table : family) {
-    EXPECT_GT(table.id, previous);
-    previous = table.id;
+/// The bytes that the family's hash is over: for each table u64 id, u16 alphabet, u8 pairs and its
+/// frequencies, u16 each: `alphabet` of them, with pairs 256.
+Bytes canonical_bytes(std::span<const StaticTable> tables) {
+  Bytes bytes;
+  ByteWriter out(bytes);
+  for (const StaticTable& table : tables) {
+    out.u64(table.id);
+    out.u16(static_cast<std::uint16_t>(table.alphabet));
+    out.u8(table.pairs ? 1 : 0);
     const unsigned symbols = table.pairs ? entropy::kMaxSymbols : table.alphabet;
-    unsigned sum = 0;
-    for (unsigned s = 0; s < entropy::kMaxSymbols; ++s) {
-      sum += table.frequencies[s];
-      EXPECT_EQ(table.frequencies[s] > 0, s < symbols) << table.id << ", symbol " << s;
-    }
-    EXPECT_EQ(sum, 4096u);
+    for (unsigned s = 0; s < symbols; ++s) out.u16(table.frequencies[s]);
   }
-}
-
-TEST(TableTrainer, GivesTheSameFamilyAgain) {
-  std::string first;
-  for (int round = 0; round < 2; ++round) {
-    CompressOptions options;
-    options.threads = 1 + round;
-    TableTrainer trainer(options);
-    trainer.add(view(made_up_tensor({64, 128}, 1)));
-    trainer.add(view(made_up_tensor({32, 16, 3, 3}, 2)));
-    const std::string family = trainer.family(4, "from seeds 1 and 2\nand no more\n");
-    if (round == 0) first = family;
-    EXPECT_EQ(family, first);
-  }
-  EXPECT_THAT(first, HasSubstr("// from seeds 1 and 2\n// and no more\n"));
-  EXPECT_THAT(first, HasSubstr("\n{1,16,0,{"));
-}
-
-TEST(TableTrainer, IgnoresWhatThePlanesPipelineTakes) {
-  TableTrainer trainer;
-  const std::vector<std::uint64_t> shape{4096};
-  const std::vector<std::uint8_t> data(4096, 7);
-  trainer.add({DType::u8, shape, data});
-  EXPECT_EQ(trainer.family(4, "").find("\n{"), std::string::npos);
-}
-
-TEST(TableTrainer, RefusesToMakeNoTables) {
-  try {
-    TableTrainer().family(0, "");
-    FAIL();
-  } catch (const Error& error) {
-    EXPECT_EQ(error.kind(), ErrorKind::invalid_argument);
-  }
+  return bytes;
 }
 
 TEST(StaticFamily, CodesEverySymbolAndHasItsHash) {
@@ -210,7 +129,7 @@ TEST(StaticFamily, CodesEverySymbolAndHasItsHash) {
       EXPECT_GT(entropy::static_code(table).lengths[s], 0) << table.id << ", symbol " << s;
     }
   }
-  EXPECT_EQ(hash64(entropy::canonical_bytes(entropy::static_tables())), 0x962cbc35319b932c)
+  EXPECT_EQ(hash64(canonical_bytes(entropy::static_tables())), 0x962cbc35319b932c)
       << "docs/spec/format.md 4.5 has this hash";
 }
 
