@@ -123,8 +123,8 @@ if(TARGET gradwire_mpi)
                 include/gradwire/averager.h include/gradwire/averager_types.h
                 include/gradwire/libtorch.h
           DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)
-  install(DIRECTORY include/gradwire/libtorch DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire
-          COMPONENT library)
+  install(DIRECTORY include/gradwire/detail include/gradwire/libtorch
+          DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)
   install(EXPORT gradwireMpiTargets NAMESPACE gradwire:: DESTINATION ${gradwire_package_dir}
           COMPONENT library)
 endif()

@@ -398,6 +398,12 @@ def test_shared_code_comes_from_the_testbed(folder: str) -> None:
     assert {p.stem for p in sources if uses_others.search(p.read_text("utf-8"))} <= BENCHMARK_TESTS
 
 
+def test_the_library_includes_none_of_the_headers_for_libtorch():
+    included = {name for path in files_under(ROOT, "src", CXX) for _, _, name in includes(path)}
+    assert "gradwire/detail/averager.h" in included
+    assert [name for name in included if name.startswith("gradwire/libtorch")] == []
+
+
 def test_only_the_transport_calls_mpi():
     callers = {
         path.relative_to(ROOT / "src/mpi").parts[0]

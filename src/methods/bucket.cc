@@ -206,9 +206,7 @@ void check_group(const LossyParameters& shared, const LocalGroup& group,
   if (group.coders.size() != tensors.size())
     fail(ErrorKind::invalid_argument, "coders: {} given for {} tensors", group.coders.size(),
          tensors.size());
-  std::size_t allowed = shared.methods.base().spans_model() ? 1 : topology.world();
-  for (unsigned node = 0; node < topology.count(); ++node)
-    allowed = std::min(allowed, topology.members(node).size());
+  const std::size_t allowed = shared.methods.base().spans_model() ? 1 : topology.smallest_node();
   for (std::size_t i = 0; i < tensors.size(); ++i) {
     if (group.coders[i] != LocalGroup::kSliced && group.coders[i] >= allowed) {
       fail(ErrorKind::invalid_argument, "coders: {} given for '{}', 0 to {} allowed",

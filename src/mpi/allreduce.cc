@@ -144,8 +144,8 @@ LocalGroup local_group(MPI_Comm comm, std::string_view spec,
   });
   channel->run(comparison);
   const LossyState& state = method.value();  // NOLINT(*-optional-access): that has not thrown
-  return choose_group(state, tensors, channel->communicator().rank(),
-                      channel->communicator().nodes());
+  return training::host::choose_group(state, tensors, channel->communicator().rank(),
+                                      channel->communicator().nodes());
 }
 
 }  // namespace gradwire::mpi

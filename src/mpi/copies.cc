@@ -1,5 +1,5 @@
-// Copies of gradwire/libtorch/copies.h.
-#include "gradwire/libtorch/copies.h"
+// Copies of gradwire/detail/copies.h.
+#include "gradwire/detail/copies.h"
 
 #include <algorithm>
 

@@ -6,7 +6,7 @@
 #include <numeric>
 #include <random>
 
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 #include "labeled_comm.h"
 #include "mpi_testing.h"
 

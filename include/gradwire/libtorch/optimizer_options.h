@@ -1,7 +1,7 @@
 // Reads LibTorch's optimizers for the averager.
 #pragma once
 
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 #include "gradwire/libtorch/optimizer_state.h"
 
 namespace gradwire::mpi::detail {

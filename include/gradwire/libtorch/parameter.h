@@ -9,7 +9,7 @@
 
 #include <torch/types.h>
 
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 
 namespace gradwire::mpi::detail {
 

@@ -4,7 +4,7 @@
 #include <ATen/Context.h>
 #include <c10/util/hash.h>
 
-#include "gradwire/libtorch/copies.h"
+#include "gradwire/detail/copies.h"
 #include "gradwire/libtorch/host_tensor.h"
 #include "gradwire/libtorch/model.h"
 #include "gradwire/libtorch/optimizer_options.h"

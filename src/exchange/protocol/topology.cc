@@ -1,5 +1,6 @@
 #include "exchange/protocol/topology.h"
 
+#include <algorithm>
 #include <map>
 
 #include "base/fail.h"
@@ -20,6 +21,12 @@ Topology::Topology(std::span<const std::uint32_t> labels, unsigned world) {
     local_ranks_.push_back(static_cast<unsigned>(members.size()));
     members.push_back(rank);
   }
+}
+
+unsigned Topology::smallest_node() const noexcept {
+  std::size_t smallest = world();
+  for (const std::vector<unsigned>& node : members_) smallest = std::min(smallest, node.size());
+  return static_cast<unsigned>(smallest);
 }
 
 }  // namespace gradwire::exchange

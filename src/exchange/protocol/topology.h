@@ -18,6 +18,8 @@ class Topology {
   unsigned count() const noexcept { return static_cast<unsigned>(members_.size()); }
   /// One node, or one rank on each: no route can spare a link by sharing it.
   bool is_flat() const noexcept { return count() == 1 || count() == world(); }
+  /// Returns how many ranks every node has at least. So many share the work for its link.
+  unsigned smallest_node() const noexcept;
 
   unsigned node_of(unsigned rank) const noexcept { return nodes_[rank]; }
   bool together(unsigned a, unsigned b) const noexcept { return nodes_[a] == nodes_[b]; }

@@ -1,9 +1,9 @@
-// GradientAverager of gradwire/averager.h, and its part in gradwire/libtorch/averager.h, apart from
+// GradientAverager of gradwire/averager.h, and its part in gradwire/detail/averager.h, apart from
 // saving and loading.
 #include "gradwire/averager.h"
 
 #include "base/formatted.h"
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 #include "mpi/averager/state.h"
 #include "mpi/control/other_calls.h"
 
@@ -49,7 +49,7 @@ void GradientAverager::set_loss_scale(std::optional<double> scale) {
 
 void GradientAverager::note_applied(FlatBuffer gradients) {
   state_->check_between_steps("note_applied");
-  const Layout& layout = state_->layout();
+  const training::host::Layout& layout = state_->layout();
   layout.check_buffer("gradients", gradients.bytes());
   std::vector<SeenGradient> seen;
   for (std::size_t p = 0; p < layout.parameters().size(); ++p) {
@@ -146,12 +146,12 @@ void GradientAverager::set_options(std::vector<SharedOption> options) {
 
 void GradientAverager::note_weights(FlatBuffer weights) {
   state_->layout().check_buffer("weights", weights.bytes());
-  note_weights(flat_weight_reader(state_->layout(), weights.bytes()));
+  note_weights(training::host::flat_weight_reader(state_->layout(), weights.bytes()));
 }
 
 void GradientAverager::note_weights(const WeightReader& read) {
   state_->check_between_steps("note_weights");
-  const TrainingMethod& method = state_->method();
+  const training::host::TrainingMethod& method = state_->method();
   if (!method.may_have_drifted()) state_->replicas().weights().take(read, method.steps());
 }
 
@@ -159,7 +159,7 @@ std::vector<std::size_t> detail::Averager::compare_weights(const WeightReader& r
                                                            std::span<const std::size_t> among) {
   const Membership& ranks = state_->ranks("compare_weights");
   for (const std::size_t parameter : among) state_->layout().check_trained(parameter);
-  Replicas& replicas = state_->replicas();
+  training::host::Replicas& replicas = state_->replicas();
   replicas.tolerate_strays();
   std::vector<std::size_t> strays;
   if (replicas.has_strays())

@@ -1,8 +1,8 @@
-// The calls of gradwire/averager.h and gradwire/libtorch/averager.h that save and load.
+// The calls of gradwire/averager.h and gradwire/detail/averager.h that save and load.
 #include <deque>
 
 #include "base/fail.h"
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 #include "mpi/averager/state.h"
 #include "mpi/checkpoint/forms.h"
 #include "mpi/checkpoint/stored_run.h"
@@ -36,7 +36,8 @@ std::vector<detail::RunObject> objects_of(const std::vector<NamedAverager>& aver
   return objects;
 }
 
-Bytes saved_bytes(const TrainingMethod& method, std::span<const SeenGradient> left) {
+Bytes saved_bytes(const training::host::TrainingMethod& method,
+                  std::span<const SeenGradient> left) {
   Bytes bytes;
   method.save(left, [&bytes](ByteSpan piece) { ByteWriter(bytes).bytes(piece); });
   return bytes;
@@ -60,9 +61,12 @@ void GradientAverager::load(std::span<const std::uint8_t> saved,
 }
 
 void GradientAverager::load_all(std::span<const std::vector<std::uint8_t>> saved) {
-  const SavedJob job{
+  const training::host::SavedJob job{
       .ranks = static_cast<unsigned>(saved.size()),
-      .read = [saved](unsigned rank) { return SavedRank{.bytes = saved[rank], .owner = nullptr}; },
+      .read =
+          [saved](unsigned rank) {
+            return training::host::SavedRank{.bytes = saved[rank], .owner = nullptr};
+          },
   };
   state_->load("load_all", job);
 }

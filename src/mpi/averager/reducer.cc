@@ -4,12 +4,12 @@
 #include <random>
 
 #include "mpi/collectives/lossy_allreduce.h"
-#include "training/host/elements.h"
+#include "training/elements.h"
 
 namespace gradwire::mpi {
 
 void Reducer::connect(const Communicator& communicator) {
-  for (const Bucket& bucket : layout_->buckets()) {
+  for (const training::host::Bucket& bucket : layout_->buckets()) {
     const Options options = lossless_options(bucket);
     plans_.emplace_back(communicator, static_cast<std::uint32_t>(plans_.size()), sent_dtype(bucket),
                         options.tensors, options);
@@ -19,9 +19,10 @@ void Reducer::connect(const Communicator& communicator) {
   std::minstd_rand random;  // NOLINT(*-random-generator-seed): any values will do
   std::normal_distribution<float> normal;
   for (float& value : values) value = normal(random);
-  const DType dtype = sent_dtype(std::ranges::max(layout_->buckets(), {}, &Bucket::bytes));
+  const DType dtype =
+      sent_dtype(std::ranges::max(layout_->buckets(), {}, &training::host::Bucket::bytes));
   Bytes made_up(values.size() * element_size(dtype));
-  convert_elements(bytes_of(values), DType::f32, made_up, dtype);
+  training::convert_elements(bytes_of(values), DType::f32, made_up, dtype);
   choice_.emplace(CodingCost(), /*competes=*/true).sample(communicator, dtype, made_up, 1);
 }
 
@@ -41,7 +42,7 @@ Algorithm Reducer::algorithm(const Link& link) const {
 }
 
 std::size_t Reducer::copied_bytes(std::size_t index) const {
-  const Bucket& bucket = layout_->buckets()[index];
+  const training::host::Bucket& bucket = layout_->buckets()[index];
   if (is_lossy(index)) return bucket.dtype == DType::f16 ? 2 * bucket.bytes : 0;
   return bucket.dtype == DType::f16 || sent_dtype(bucket) != bucket.dtype ? plans_[index].bytes()
                                                                           : 0;
@@ -50,26 +51,26 @@ std::size_t Reducer::copied_bytes(std::size_t index) const {
 std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
                                            std::span<std::uint8_t> buffer,
                                            std::span<const std::uint8_t> is_used,
-                                           const Weighting& weighting) {
+                                           const training::host::Weighting& weighting) {
   if (is_lossy(index)) {
     const std::span<std::uint8_t> values = lossy()->begin_bucket(index, buffer, is_used, weighting);
     return start_lossy(context, lossy()->bucket(index), values, {});
   }
-  const Bucket& bucket = layout_->buckets()[index];
+  const training::host::Bucket& bucket = layout_->buckets()[index];
   const std::span<std::uint8_t> data = bucket.part_of(buffer);
   HalfOverflows::Terms terms{.values = data, .dtype = bucket.dtype, .copy = {}};
   if (bucket.dtype == DType::f16) {  // Its weighted values may already overflow.
     if (weighting.factor == 0) std::ranges::fill(data, 0);
     terms = HalfOverflows::Terms::copy_of(context, data, weighting.factor);
   }
-  weigh_elements(weighting.factor, bucket.dtype, data);
+  training::weigh_elements(weighting.factor, bucket.dtype, data);
   const DType dtype = sent_dtype(bucket);
   std::shared_ptr<Buffer> cast;
   std::span<std::uint8_t> sent = data;
   if (dtype != bucket.dtype) {
     cast = context.scratch.take(plans_[index].bytes());
     sent = {cast->data(), plans_[index].bytes()};
-    convert_elements(data, bucket.dtype, sent, dtype);
+    training::convert_elements(data, bucket.dtype, sent, dtype);
   }
   if (choice_ && choice_->wants_sample() && weighting.factor != 0)
     choice_->sample(*context.communicator, dtype, sent, 1);
@@ -78,24 +79,25 @@ std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
       codes(context.link) ? std::optional(effective_options(spec_->compress)) : std::nullopt,
       terms);
   if (cast)
-    mean->then([=, to = bucket.dtype, kept = cast] { convert_elements(sent, dtype, data, to); });
+    mean->then(
+        [=, to = bucket.dtype, kept = cast] { training::convert_elements(sent, dtype, data, to); });
   return mean;
 }
 
 void Reducer::end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const {
-  const Bucket& bucket = layout_->buckets()[index];
+  const training::host::Bucket& bucket = layout_->buckets()[index];
   is_lossy(index) ? lossy()->end_bucket(index, buffer, factor)
-                  : weigh_elements(factor, bucket.dtype, bucket.part_of(buffer));
+                  : training::weigh_elements(factor, bucket.dtype, bucket.part_of(buffer));
 }
 
-Options Reducer::lossless_options(const Bucket& bucket) const {
+Options Reducer::lossless_options(const training::host::Bucket& bucket) const {
   Options options{.compress = spec_->compress, .mean = true};
   for (const std::size_t p : bucket.parameters)
     options.tensors.push_back({.shape = layout_->parameters()[p].shape});
   return options;
 }
 
-DType Reducer::sent_dtype(const Bucket& bucket) const {
+DType Reducer::sent_dtype(const training::host::Bucket& bucket) const {
   const DType cast = spec_->cast.value_or(bucket.dtype);
   return element_size(cast) < element_size(bucket.dtype) ? cast : bucket.dtype;
 }

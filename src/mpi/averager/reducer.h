@@ -13,11 +13,11 @@ namespace gradwire::mpi {
 class Reducer {
  public:
   /// The method must outlive it.
-  explicit Reducer(const TrainingMethod& method)
+  explicit Reducer(const training::host::TrainingMethod& method)
       : method_(&method), spec_(&method.spec()), layout_(&method.layout()) {}
 
   /// It is null unless the spec is lossy.
-  LossyMeans* lossy() const noexcept { return method_->lossy(); }
+  training::host::LossyMeans* lossy() const noexcept { return method_->lossy(); }
   /// What the ranks compare of it holds for all. It is null if no bucket is lossy.
   const LossyBucket* any_lossy_bucket() const;
 
@@ -35,22 +35,22 @@ class Reducer {
   std::unique_ptr<Collective> start(Context& context, std::size_t index,
                                     std::span<std::uint8_t> buffer,
                                     std::span<const std::uint8_t> is_used,
-                                    const Weighting& weighting);
+                                    const training::host::Weighting& weighting);
   /// Once that is done, this leaves the mean in the buffer. It is multiplied by `factor`, unless it
   /// comes from error feedback.
   void end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const;
   /// Returns the options that average a bucket losslessly, whatever the spec is.
-  Options lossless_options(const Bucket& bucket) const;
+  Options lossless_options(const training::host::Bucket& bucket) const;
 
  private:
   /// Returns the dtype in which a bucket travels.
-  DType sent_dtype(const Bucket& bucket) const;
+  DType sent_dtype(const training::host::Bucket& bucket) const;
   bool is_lossy(std::size_t index) const { return lossy() != nullptr && lossy()->takes(index); }
   bool codes(const Link& link) const;
 
-  const TrainingMethod* method_;
+  const training::host::TrainingMethod* method_;
   const training::TrainingSpec* spec_;
-  const Layout* layout_;
+  const training::host::Layout* layout_;
   std::vector<AllreducePlan> plans_;  ///< These are by bucket.
   std::optional<CodingChoice> choice_;
 };

@@ -10,7 +10,7 @@
 #include "base/fail.h"
 #include "mpi/control/allreduce_call.h"
 #include "mpi/control/comparison.h"
-#include "training/host/elements.h"
+#include "training/elements.h"
 #include "training/nodes.h"
 
 namespace gradwire::mpi {
@@ -22,9 +22,9 @@ constexpr const char* kAveragerName = "GradientAverager";
 
 GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
                                std::vector<ParameterInfo> parameters)
-    : method_([&]() -> std::unique_ptr<TrainingMethod> {
+    : method_([&]() -> std::unique_ptr<training::host::TrainingMethod> {
         try {
-          return std::make_unique<TrainingMethod>(spec, std::move(parameters));
+          return std::make_unique<training::host::TrainingMethod>(spec, std::move(parameters));
         } catch (const std::exception&) {
           refusal_ = current_error();
           return nullptr;
@@ -52,7 +52,7 @@ GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
   }
 }
 
-const Layout& GradientAverager::State::meet() {
+const training::host::Layout& GradientAverager::State::meet() {
   record_.id = ranks_.gather(kAveragerName, [&](std::uint64_t& stamp) {
     stamp = record_.writer = next_stamp();
     return refusal_ ? throw Error(*refusal_) : method_->describe();
@@ -215,8 +215,8 @@ void GradientAverager::State::resync(std::span<std::uint8_t> weights) {
   });
   ranks_.run(census);
   const double factor = weighting_of(ranks_.attendance(), ranks_.rank()).factor;
-  for (const Bucket& bucket : layout().buckets()) {
-    weigh_elements(factor, bucket.dtype, bucket.part_of(weights));
+  for (const training::host::Bucket& bucket : layout().buckets()) {
+    training::weigh_elements(factor, bucket.dtype, bucket.part_of(weights));
     const Options options = reducer_.lossless_options(bucket);
     const AllreduceCall::Arguments arguments{
         .recvbuf = bucket.part_of(weights).data(),
@@ -230,12 +230,13 @@ void GradientAverager::State::resync(std::span<std::uint8_t> weights) {
   needs_resync_ = false;
 }
 
-void GradientAverager::State::load(const char* call, const std::function<LoadedState()>& read) {
+void GradientAverager::State::load(const char* call,
+                                   const std::function<training::host::LoadedState()>& read) {
   method_->resume(read_together(ranks(call), call, read));
   needs_resync_ = false;
 }
 
-void GradientAverager::State::load(const char* call, const SavedJob& job) {
+void GradientAverager::State::load(const char* call, const training::host::SavedJob& job) {
   load(call, [&] { return method_->read(job, ranks_.rank(), nodes()); });
 }
 

@@ -1,7 +1,7 @@
 // What is behind a GradientAverager: it runs the steps and the other collectives.
 #pragma once
 
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 #include "mpi/averager/step_thread.h"
 #include "mpi/checkpoint/run.h"
 #include "mpi/control/siblings.h"
@@ -18,9 +18,9 @@ class GradientAverager::State {
   State(State&&) = delete;
   State& operator=(State&&) = delete;
 
-  TrainingMethod& method() const noexcept { return *method_; }
-  const Layout& layout() const noexcept { return method_->layout(); }
-  Replicas& replicas() noexcept { return replicas_; }
+  training::host::TrainingMethod& method() const noexcept { return *method_; }
+  const training::host::Layout& layout() const noexcept { return method_->layout(); }
+  training::host::Replicas& replicas() noexcept { return replicas_; }
   /// Returns the ranks for a collective call, and throws if none can be made now.
   Membership& ranks(const char* call);
   std::shared_ptr<void> own_buffer();
@@ -37,8 +37,8 @@ class GradientAverager::State {
   void resync(std::span<std::uint8_t> weights);
   static std::vector<std::optional<int>> join_all(std::span<const Joiner> joiners);
   /// `read` returns this rank's state.
-  void load(const char* call, const std::function<LoadedState()>& read);
-  void load(const char* call, const SavedJob& job);
+  void load(const char* call, const std::function<training::host::LoadedState()>& read);
+  void load(const char* call, const training::host::SavedJob& job);
   RunRecord& record() noexcept { return record_; }
   RunMember member() {
     return {.name = {}, .method = method_.get(), .record = &record_, .left = {}};
@@ -50,7 +50,7 @@ class GradientAverager::State {
 
  private:
   /// Returns the layout once the ranks have compared their arguments.
-  const Layout& meet();
+  const training::host::Layout& meet();
   const std::vector<std::uint32_t>& nodes() const {
     return ranks_.channel().communicator().nodes();
   }
@@ -66,10 +66,10 @@ class GradientAverager::State {
   void follow_step(ByteSpan details, std::span<std::uint8_t> gradients);
 
   std::optional<Error> refusal_;  ///< The arguments have made no method.
-  std::unique_ptr<TrainingMethod> method_;
+  std::unique_ptr<training::host::TrainingMethod> method_;
   Membership ranks_;
   RunRecord record_;
-  Replicas replicas_;
+  training::host::Replicas replicas_;
   Sibling sibling_;
   Reducer reducer_;
   std::shared_ptr<void> buffer_;

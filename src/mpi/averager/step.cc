@@ -22,8 +22,8 @@ constexpr std::size_t kMostCopiedBytes = std::size_t{32} << 20U;
 
 }  // namespace
 
-Step::Step(const Layout& layout, Reducer& reducer, Membership& ranks, Replicas& replicas,
-           std::span<std::uint8_t> buffer, Plan plan)
+Step::Step(const training::host::Layout& layout, Reducer& reducer, Membership& ranks,
+           training::host::Replicas& replicas, std::span<std::uint8_t> buffer, Plan plan)
     : layout_(&layout),
       reducer_(&reducer),
       ranks_(&ranks),
@@ -35,7 +35,8 @@ Step::Step(const Layout& layout, Reducer& reducer, Membership& ranks, Replicas& 
       is_ready_(layout.parameters().size()),
       is_used_here_(layout.parameters().size()) {
   completed_.reserve(plan_.order.size());  // So `mark_ready` needs no memory that could be lacking.
-  for (const Bucket& bucket : layout.buckets()) missing_.push_back(bucket.parameters.size());
+  for (const training::host::Bucket& bucket : layout.buckets())
+    missing_.push_back(bucket.parameters.size());
   try {
     layout.check_buffer("gradients", buffer);
     if (plan_.samples > kMostSamples) {
@@ -169,9 +170,10 @@ bool Step::supply() {
     }
     if (is_ready && may_start(plan_.order[started_])) {
       const std::size_t bucket = plan_.order[started_];
-      const Weighting weighting = counts_samples_ || started_ > 0
-                                      ? weighting_of(state().attendance, ranks_->rank())
-                                      : Weighting{.factor = has_samples_ ? 1.0 : 0.0};
+      const training::host::Weighting weighting =
+          counts_samples_ || started_ > 0
+              ? weighting_of(state().attendance, ranks_->rank())
+              : training::host::Weighting{.factor = has_samples_ ? 1.0 : 0.0};
       run(reducer_->start(context(), bucket, buffer_, is_used_here_, weighting), bucket);
       copied_bytes_ += reducer_->copied_bytes(bucket);
       ++started_;
@@ -196,7 +198,7 @@ void Step::finish(std::size_t id) {
 void Step::conclude(std::span<std::uint64_t> words) {
   const std::optional<std::string> difference = replicas_->unpack(checks_);
   if (difference && !ranks_->has_joined()) throw Error(ErrorKind::transport, *difference);
-  if (LossyMeans* const lossy = reducer_->lossy())
+  if (training::host::LossyMeans* const lossy = reducer_->lossy())
     words[0] = std::uint64_t{lossy->findings()} << 1U;
   if (replicas_->has_own_strays() && !ranks_->has_joined()) words[0] |= kStraysBit;
   for (std::size_t p = 0; p < is_used_here_.size(); ++p)

@@ -26,8 +26,8 @@ class Step final : public Transaction {
   };
 
   /// All but the plan must outlive it.
-  Step(const Layout& layout, Reducer& reducer, Membership& ranks, Replicas& replicas,
-       std::span<std::uint8_t> buffer, Plan plan);
+  Step(const training::host::Layout& layout, Reducer& reducer, Membership& ranks,
+       training::host::Replicas& replicas, std::span<std::uint8_t> buffer, Plan plan);
   /// Casts the opening ballot.
   void start();
   /// Tells whether the first bucket needs the result of that vote.
@@ -69,10 +69,10 @@ class Step final : public Transaction {
   bool may_start(std::size_t bucket) const;
   void count_down(std::size_t parameter);
 
-  const Layout* layout_;
+  const training::host::Layout* layout_;
   Reducer* reducer_;
   Membership* ranks_;
-  Replicas* replicas_;
+  training::host::Replicas* replicas_;
   std::span<std::uint8_t> buffer_;
   Plan plan_;
   bool counts_samples_;

@@ -7,7 +7,7 @@
 namespace gradwire::mpi {
 
 /// Each rank's number is that of its samples. Equal numbers give exactly 1, and none give 0.
-inline Weighting weighting_of(const Attendance& attendance, unsigned rank) {
+inline training::host::Weighting weighting_of(const Attendance& attendance, unsigned rank) {
   const auto ranks = static_cast<unsigned>(attendance.slots.size());
   double total = 0;
   bool is_even = true;

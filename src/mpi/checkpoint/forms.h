@@ -4,7 +4,7 @@
 #include "base/bytes.h"
 #include "base/sink.h"
 #include "gradwire/compress.h"
-#include "gradwire/libtorch/inventory.h"
+#include "gradwire/detail/inventory.h"
 
 namespace gradwire::mpi {
 

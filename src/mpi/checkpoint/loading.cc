@@ -56,7 +56,7 @@ class RunLoader {
     together([&] {
       for (const LoadingPlan& plan : plans) verify(plan.needed());
     });
-    std::vector<LoadedState> states;
+    std::vector<training::host::LoadedState> states;
     states.reserve(members_.size());
     for (std::size_t k = 0; k < members_.size(); ++k)
       states.push_back(read_state(*members_[k].method, numbers[k]));
@@ -111,7 +111,8 @@ class RunLoader {
       stored_->read(i, {scratch.get(), outline_.tensors[i].bytes});
   }
 
-  LoadedState read_state(TrainingMethod& method, std::size_t number) {
+  training::host::LoadedState read_state(training::host::TrainingMethod& method,
+                                         std::size_t number) {
     const runs::ObjectIndex& saved = outline_.index.objects[number];
     const auto path_of = [&](std::size_t rank) {
       return outline_.state_path(folder_, number, rank);
@@ -123,12 +124,12 @@ class RunLoader {
         found = std::filesystem::exists(path_of(rank)) ? 1 : 0;
       return "";
     })[0];
-    const SavedJob job{
+    const training::host::SavedJob job{
         .ranks = static_cast<unsigned>(saved.state_hashes.size()),
         .read =
             [&](unsigned rank) {
               const auto file = runs::open_state(path_of(rank), saved.state_hashes[rank]);
-              return SavedRank{.bytes = file->bytes(), .owner = file};
+              return training::host::SavedRank{.bytes = file->bytes(), .owner = file};
             },
     };
     return read_together(*ranks_, kLoadCall, [&] {
@@ -143,7 +144,7 @@ class RunLoader {
         fail(error.kind(), "{}; to go on without residuals, remove the folder's .gwav files",
              error.what());
       }
-      LoadedState afresh = method.afresh(saved.steps);
+      training::host::LoadedState afresh = method.afresh(saved.steps);
       if (was_lossy && method.is_lossy() && !has_files) {
         afresh.warning = "the checkpoint's .gwav files are gone, so the method starts afresh";
       } else if (was_lossy || method.is_lossy()) {
@@ -201,9 +202,9 @@ std::optional<std::uint64_t> load_run(Membership& ranks, const std::filesystem::
   return RunLoader(ranks, folder, members).load();
 }
 
-LoadedState read_together(Membership& ranks, const char* call,
-                          const std::function<LoadedState()>& read) {
-  LoadedState loaded;
+training::host::LoadedState read_together(
+    Membership& ranks, const char* call, const std::function<training::host::LoadedState()>& read) {
+  training::host::LoadedState loaded;
   ranks.gather(call, [&](std::uint64_t& /*number*/) {
     loaded = read();
     return loaded.describe();

@@ -5,7 +5,7 @@
 #include <filesystem>
 #include <set>
 
-#include "gradwire/libtorch/inventory.h"
+#include "gradwire/detail/inventory.h"
 #include "mpi/control/membership.h"
 #include "training/host/method.h"
 
@@ -27,7 +27,7 @@ struct RunMember {
   std::string prefix() const { return name.empty() ? name : name + "."; }
 
   std::string name;
-  TrainingMethod* method = nullptr;
+  training::host::TrainingMethod* method = nullptr;
   RunRecord* record = nullptr;
   detail::Contents* contents = nullptr;  ///< It is null on a rank that has joined.
   std::span<const SeenGradient> left;
@@ -43,7 +43,7 @@ void follow_save(Membership& ranks, ByteSpan details, std::span<const RunMember>
 std::optional<std::uint64_t> load_run(Membership& ranks, const std::filesystem::path& folder,
                                       std::span<const RunMember> members);
 /// Returns this rank's result of `read`, once the ranks have found theirs to be of one run.
-LoadedState read_together(Membership& ranks, const char* call,
-                          const std::function<LoadedState()>& read);
+training::host::LoadedState read_together(Membership& ranks, const char* call,
+                                          const std::function<training::host::LoadedState()>& read);
 
 }  // namespace gradwire::mpi

@@ -110,7 +110,8 @@ void list_first_format(const fs::path& folder, RunOutline& outline, TensorReader
   object.spec = "lossless";
   if (const fs::path path = outline.state_path(folder, 0, 0); fs::exists(path)) {
     const auto state = runs::open_state(path, object.state_hashes.at(0));
-    const SavedAverager saved = SavedAverager::parse(state->bytes());
+    const training::host::SavedAverager saved =
+        training::host::SavedAverager::parse(state->bytes());
     object.steps = saved.steps.value_or(0);
     if (saved.state.empty()) object.state_hashes.clear();
     if (!saved.state.empty()) object.spec = lossy::parse_state(saved.state).spec;

@@ -8,7 +8,6 @@
 #include "exchange/lossy/among_nodes.h"
 #include "exchange/protocol/flows.h"
 #include "mpi/collectives/multiplexed.h"
-#include "training/host/local_group.h"
 
 namespace gradwire::mpi {
 
@@ -47,7 +46,7 @@ AllreducePlan::AllreducePlan(const Communicator& communicator, std::uint32_t ind
   const std::vector<BucketTensor> all = std::exchange(tensors_, {});
   const std::size_t width = element_size(dtype);
   const std::uint64_t count = rule_.bucket_elements;
-  const unsigned owners = smallest_node(topology);
+  const unsigned owners = topology.smallest_node();
   for (unsigned owner = 0; owner < owners; ++owner) {
     const std::uint64_t begin = count * owner / owners;
     const std::uint64_t end = count * (owner + 1) / owners;

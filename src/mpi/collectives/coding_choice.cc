@@ -8,7 +8,6 @@
 #include "base/threads/cores.h"
 #include "exchange/exact/piece_coder.h"
 #include "exchange/protocol/stats.h"
-#include "training/host/local_group.h"
 #include "training/link.h"
 
 namespace gradwire::mpi {
@@ -26,7 +25,7 @@ constexpr double kTransportOverCoder = 5;
 /// Returns how many cores code for a node's link at the same time.
 double coding_cores(const Communicator& communicator, int threads) {
   const exchange::Topology& topology = communicator.topology();
-  const unsigned ranks = topology.count() > 1 ? smallest_node(topology) : 1;
+  const unsigned ranks = topology.count() > 1 ? topology.smallest_node() : 1;
   const int each = threads > 1 ? std::min(threads, usable_cores()) : 1;
   return std::min(ranks * static_cast<unsigned>(each),
                   std::max(std::thread::hardware_concurrency(), 1U));

@@ -7,7 +7,7 @@
 #include "base/fail.h"
 #include "exchange/exact/settings.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 // Nothing overlaps with the bucket of the model's first layers, which is sent last. So that one is
@@ -97,4 +97,4 @@ std::string Layout::describe() const {
   return lines + "no further tensor";
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -7,7 +7,17 @@
 
 #include "gradwire/averager_types.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
+
+// The public header of the averager declares what it takes.
+using mpi::AdamSettings;
+using mpi::OptimizerSettings;
+using mpi::OtherOptimizer;
+using mpi::ParameterInfo;
+using mpi::SeenGradient;
+using mpi::SgdSettings;
+using mpi::SharedOption;
+using mpi::WeightReader;
 
 /// Neighboring gradients of one dtype, which travel in one all-reduce.
 struct Bucket {
@@ -61,4 +71,4 @@ class Layout {
   std::size_t bytes_ = 0;
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -8,7 +8,7 @@
 #include "methods/state.h"
 #include "training/nodes.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 bool is_policy(const LossyState& state) {
@@ -32,21 +32,14 @@ LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>&
   if (group.node_count() == 1 || is_policy(state))
     std::iota(group.nodes.begin(), group.nodes.end(), 0U);
   const exchange::Topology topology(group.nodes, static_cast<unsigned>(group.nodes.size()));
-  group.slices = state.spans_model() ? 1 : smallest_node(topology);
+  group.slices = state.spans_model() ? 1 : topology.smallest_node();
   std::vector<bool> can_slice;
   can_slice.reserve(tensors.size());
   for (const LossyTensor& tensor : tensors)
     can_slice.push_back(!tensor.exact && state.can_slice(tensor, group.slices));
-  group.coders = training::choose_coders(sizes_of(tensors), can_slice, group.slices,
-                                         training::CoderOrder::largest_first);
+  group.coders =
+      choose_coders(sizes_of(tensors), can_slice, group.slices, CoderOrder::largest_first);
   return group;
 }
 
-unsigned smallest_node(const exchange::Topology& topology) {
-  std::size_t smallest = topology.world();
-  for (unsigned node = 0; node < topology.count(); ++node)
-    smallest = std::min(smallest, topology.members(node).size());
-  return static_cast<unsigned>(smallest);
-}
-
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

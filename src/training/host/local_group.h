@@ -6,13 +6,10 @@
 #include "exchange/protocol/topology.h"
 #include "gradwire/lossy.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 /// `state` is any state of the method, and `nodes` has each rank's node.
 LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>& tensors,
                         unsigned rank, std::vector<std::uint32_t> nodes);
 
-/// Returns how many ranks every node has at least. So many share the work for its link.
-unsigned smallest_node(const exchange::Topology& topology);
-
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

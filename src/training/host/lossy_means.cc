@@ -9,9 +9,9 @@
 #include "lossy/codec/elements.h"
 #include "methods/shared_state.h"
 #include "methods/warm_up.h"
-#include "training/host/elements.h"
+#include "training/elements.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 /// A sparsifier's warm-up must not send more than an uncompressed all-reduce would.
@@ -26,9 +26,9 @@ constexpr std::uint32_t kSpikeFlag = 1;
 constexpr std::uint32_t kOverflowFlag = 2;
 constexpr std::uint32_t kScaleFlag = 4;
 
-training::LoopOptions loop_options(const training::TrainingSpec& spec, const Layout& layout,
+training::LoopOptions loop_options(const TrainingSpec& spec, const Layout& layout,
                                    std::span<const std::size_t> parameters) {
-  training::LoopOptions options{.has_state = spec.has_state};
+  LoopOptions options{.has_state = spec.has_state};
   for (const std::size_t p : parameters)
     options.trained_elements += layout.bytes_of(p) / element_size(layout.parameters()[p].dtype);
   return options;
@@ -53,8 +53,8 @@ std::vector<LossyTensor> tensors_of(const Layout& layout, std::span<const std::s
   return tensors;
 }
 
-LossyMeans::LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group,
-                       training::Advice& advice)
+LossyMeans::LossyMeans(const TrainingSpec& spec, const Layout& layout, LocalGroup group,
+                       Advice& advice)
     : layout_(&layout),
       group_(std::move(group)),
       parameters_(lossy_parameters(layout)),
@@ -124,7 +124,7 @@ std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<st
   const bool is_widened = bucket.dtype == DType::f16 && (loss_scale_ || !weighting.is_even);
   set_dtype(index, is_widened ? DType::f32 : bucket.dtype);
   Coded& coded = buckets_.at(index);
-  training::Numbers idle;  // It may turn out that no rank has used them.
+  Numbers idle;  // It may turn out that no rank has used them.
   for (const std::size_t t : coded.tensors) {
     const std::size_t p = parameters_[t];
     observer_.remove_carried(t, layout_->part_of(buffer, p));
@@ -146,9 +146,9 @@ std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<st
 }
 
 std::uint32_t LossyMeans::findings() const {
-  const training::Vote own = loop_.vote(/*compares_runs=*/false);
-  return (own[training::kSpikeVote] == training::kIncomingSpike ? kSpikeFlag : 0) |
-         (overflows_ ? kOverflowFlag : 0) | (own[training::kConfirmingVote] != 0 ? kScaleFlag : 0);
+  const Vote own = loop_.vote(/*compares_runs=*/false);
+  return (own[kSpikeVote] == kIncomingSpike ? kSpikeFlag : 0) | (overflows_ ? kOverflowFlag : 0) |
+         (own[kConfirmingVote] != 0 ? kScaleFlag : 0);
 }
 
 void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor) {
@@ -159,8 +159,8 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, d
   if (!has_state_) weigh_elements(factor, coded.dtype, values);
   // The bucket's own norms are rounded differently on the ranks that have coded a tensor.
   const std::size_t widening = element_size(coded.dtype) / element_size(bucket.dtype);
-  training::Norms norms;
-  for (const std::size_t t : has_state_ ? coded.tensors : training::Numbers()) {
+  Norms norms;
+  for (const std::size_t t : has_state_ ? coded.tensors : Numbers()) {
     const std::size_t p = parameters_[t];
     const ByteSpan mean = values.subspan(widening * (layout_->offset(p) - bucket.offset),
                                          widening * layout_->bytes_of(p));
@@ -181,15 +181,15 @@ void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, d
 std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vector<bool>& is_used,
                                         std::span<std::uint8_t> buffer) {
   // All ranks have the same means, so the other numbers of their votes are equal.
-  training::Vote vote = loop_.vote(/*compares_runs=*/false);
-  if ((findings & kSpikeFlag) != 0) vote[training::kSpikeVote] = training::kIncomingSpike;
-  vote[training::kConfirmingVote] = (findings & kScaleFlag) != 0 ? 1 : 0;
-  if (const std::string refusal = training::refusal_of(vote); !refusal.empty()) {
+  Vote vote = loop_.vote(/*compares_runs=*/false);
+  if ((findings & kSpikeFlag) != 0) vote[kSpikeVote] = kIncomingSpike;
+  vote[kConfirmingVote] = (findings & kScaleFlag) != 0 ? 1 : 0;
+  if (const std::string refusal = refusal_of(vote); !refusal.empty()) {
     fail_step(vote);
     return Error(ErrorKind::invalid_argument, refusal);
   }
   overflows_ |= (findings & kOverflowFlag) != 0;
-  training::PassEnd end{.vote = std::move(vote), .overflows = overflows_};
+  PassEnd end{.vote = std::move(vote), .overflows = overflows_};
   for (std::size_t t = 0; t < parameters_.size() && !overflows_; ++t)
     if (!is_used[parameters_[t]]) end.unused.push_back(t);
   loop_.end_pass(end);
@@ -201,7 +201,7 @@ std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vecto
   return std::nullopt;
 }
 
-void LossyMeans::fail_step(const training::Vote& vote) {
+void LossyMeans::fail_step(const Vote& vote) {
   loop_.end_pass({.vote = vote, .has_failed = true});
   observer_.forget_gradients();
   for (auto& [index, coded] : buckets_)
@@ -235,4 +235,4 @@ void LossyMeans::check_same_run(
   }
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

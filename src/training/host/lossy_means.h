@@ -8,7 +8,7 @@
 #include "training/host/observer.h"
 #include "training/spec.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 /// It turns the plain mean over the ranks into the mean over their samples.
 struct Weighting {
@@ -26,14 +26,13 @@ class LossyMeans {
  public:
   /// The group has a coder for each of `lossy_parameters`. The layout and the advice must outlive
   /// it.
-  LossyMeans(const training::TrainingSpec& spec, const Layout& layout, LocalGroup group,
-             training::Advice& advice);
+  LossyMeans(const TrainingSpec& spec, const Layout& layout, LocalGroup group, Advice& advice);
 
   LossyState& state() noexcept { return state_; }
   const LocalGroup& group() const noexcept { return group_; }
   /// These are the numbers of the loop's tensors in the layout.
   const std::vector<std::size_t>& parameters() const noexcept { return parameters_; }
-  training::Loop& loop() noexcept { return loop_; }
+  Loop& loop() noexcept { return loop_; }
   Observer& observer() noexcept { return observer_; }
 
   void begin_step(std::optional<double> loss_scale);
@@ -54,7 +53,7 @@ class LossyMeans {
   std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
                               std::span<std::uint8_t> buffer);
   /// Ends a failed step, and takes it back.
-  void fail_step(const training::Vote& vote = {});
+  void fail_step(const Vote& vote = {});
   /// Tells whether the last step's means are NaN, because a scaled gradient was not finite.
   bool has_overflowed() const noexcept { return overflows_; }
   /// Tells whether the last means are finite. A loop skips the others without asking for settings.
@@ -69,7 +68,7 @@ class LossyMeans {
 
  private:
   struct Coded {
-    training::Numbers tensors;
+    Numbers tensors;
     LocalGroup group;
     std::optional<LossyBucket> bucket;
     DType dtype = DType::f32;  ///< The method sees the values in this.
@@ -88,7 +87,7 @@ class LossyMeans {
   std::vector<std::size_t> parameters_;
   LossyState state_;
   std::map<std::size_t, Coded> buckets_;
-  training::Loop loop_;
+  Loop loop_;
   Observer observer_;
   bool has_state_;
   // These describe the current step.
@@ -97,4 +96,4 @@ class LossyMeans {
   bool has_passed_nan_ = false;
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

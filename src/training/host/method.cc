@@ -8,7 +8,7 @@
 #include "methods/warnings.h"
 #include "training/host/local_group.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 /// Throws unless the checkpoint is that of the same rank.
@@ -47,7 +47,7 @@ std::string LoadedState::describe() const {
 }
 
 TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters)
-    : spec_(training::TrainingSpec::parse(spec)),
+    : spec_(TrainingSpec::parse(spec)),
       layout_(std::move(parameters)),
       optimizers_(layout_.parameters().size()) {
   if (spec_.is_blockwise()) {
@@ -323,4 +323,4 @@ void TrainingMethod::resume(LoadedState loaded) {
   lossy::finish_loading(loaded.pending);
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

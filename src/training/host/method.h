@@ -8,7 +8,7 @@
 #include "training/host/optimizers.h"
 #include "training/host/resharding.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 /// A checkpoint that has been read, but does not yet replace the state.
 struct LoadedState {
@@ -39,10 +39,10 @@ class TrainingMethod {
 
   bool is_lossy() const noexcept { return spec_.is_lossy; }
   const Layout& layout() const noexcept { return layout_; }
-  const training::TrainingSpec& spec() const noexcept { return spec_; }
+  const TrainingSpec& spec() const noexcept { return spec_; }
   /// It is null unless the spec is lossy.
   LossyMeans* lossy() const noexcept { return lossy_.get(); }
-  training::Advice& advice() noexcept { return advice_; }
+  Advice& advice() noexcept { return advice_; }
   /// Returns the number of successful steps, including those before a checkpoint.
   std::uint64_t steps() const noexcept { return steps_; }
   /// Tells whether the method itself may have made the ranks' weights differ.
@@ -91,8 +91,8 @@ class TrainingMethod {
   /// Leaves the tensors pending. `state` is that of `saved`.
   LoadedState begin_reading(const SavedAverager& saved, lossy::SavedState state);
 
-  training::Advice advice_;
-  training::TrainingSpec spec_;
+  Advice advice_;
+  TrainingSpec spec_;
   Layout layout_;
   std::unique_ptr<LossyMeans> lossy_;
   Optimizers optimizers_;
@@ -103,4 +103,4 @@ class TrainingMethod {
   LocalGroup group_;  ///< A new lossy state groups the ranks like this.
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 void Mirror::write_changes(std::span<const ByteSpan> list, ByteWriter& out) const {
   out.varint(list.size());
@@ -47,4 +47,4 @@ ByteSpan Mirror::operator[](std::size_t index) const {
   return changed != changes_.end() ? changed->second : entries_[index];
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -6,7 +6,7 @@
 
 #include "base/bytes.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 class Mirror {
  public:
@@ -27,4 +27,4 @@ class Mirror {
   std::size_t changed_size_ = 0;
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

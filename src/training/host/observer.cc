@@ -3,12 +3,12 @@
 #include <numeric>
 
 #include "base/fail.h"
-#include "training/host/elements.h"
+#include "training/elements.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 /// The gradients must outlive it.
-class Observer::HostProbe final : public training::Probe {
+class Observer::HostProbe final : public Probe {
  public:
   HostProbe(const Observer& observer, std::span<const SeenGradient> gradients,
             double loss_scale = 1)
@@ -21,9 +21,9 @@ class Observer::HostProbe final : public training::Probe {
   /// It is null for a tensor that was not given.
   const SeenGradient* gradient(std::size_t t) const { return gradients_[t]; }
   /// Returns what `sights` has found.
-  const std::vector<training::Sight>& seen() const noexcept { return seen_; }
+  const std::vector<Sight>& seen() const noexcept { return seen_; }
 
-  std::vector<training::Sight> sights(const training::Numbers& tensors) override {
+  std::vector<Sight> sights(const Numbers& tensors) override {
     for (const std::size_t t : tensors) {
       const SeenGradient* const own = gradients_[t];
       if (own == nullptr || !observer_->is_awaited(own->parameter)) continue;
@@ -37,19 +37,19 @@ class Observer::HostProbe final : public training::Probe {
     return seen_;
   }
 
-  training::Later<training::Norms> norms(const training::Numbers& tensors) override {
-    training::Norms norms;
+  Later<Norms> norms(const Numbers& tensors) override {
+    Norms norms;
     for (const std::size_t t : tensors) norms.emplace_back(t, size_of(t) / loss_scale_);
     return [found = std::move(norms)] { return found; };
   }
 
-  training::Later<training::Samples> samples(const training::Numbers& tensors) override {
-    training::Samples samples;
+  Later<Samples> samples(const Numbers& tensors) override {
+    Samples samples;
     for (const std::size_t t : tensors) {
       const ByteSpan values = gradients_[t]->values;
       const DType dtype = observer_->info_of(t).dtype;
       const std::size_t elements = values.size() / element_size(dtype);
-      samples[t] = sample_of(values, dtype, training::Sums::stride(elements, gradients_.size()));
+      samples[t] = sample_of(values, dtype, Sums::stride(elements, gradients_.size()));
     }
     return [found = std::move(samples)] { return found; };
   }
@@ -65,18 +65,17 @@ class Observer::HostProbe final : public training::Probe {
   const Observer* observer_;
   std::vector<const SeenGradient*> gradients_;
   double loss_scale_;
-  std::vector<training::Sight> seen_;
+  std::vector<Sight> seen_;
 };
 
-Observer::Observer(const Layout& layout, const std::vector<std::size_t>& parameters,
-                   training::Loop& loop)
+Observer::Observer(const Layout& layout, const std::vector<std::size_t>& parameters, Loop& loop)
     : layout_(&layout),
       parameters_(&parameters),
       loop_(&loop),
       tensors_(layout.parameters().size()),
       is_pending_(parameters.size()) {
   for (std::size_t t = 0; t < parameters.size(); ++t) tensors_[parameters[t]] = t;
-  loop.describe(training::Fact::watched, {});
+  loop.describe(Fact::watched, {});
 }
 
 const ParameterInfo& Observer::info_of(std::size_t t) const {
@@ -102,12 +101,12 @@ void Observer::find_pending() {
 // --- between passes ----------------------------------------------------------------------------
 
 void Observer::watch(std::span<const std::size_t> held) {
-  training::Numbers tensors;
+  Numbers tensors;
   for (const std::size_t p : held) {
     layout_->check_trained(p);
     if (const std::optional<std::size_t> t = tensors_[p]) tensors.push_back(*t);
   }
-  loop_->describe(training::Fact::held, tensors);
+  loop_->describe(Fact::held, tensors);
   is_watching_ = true;
 }
 
@@ -120,7 +119,7 @@ bool Observer::is_awaited(std::size_t parameter) const {
 void Observer::note_left(std::span<const SeenGradient> gradients) {
   HostProbe probe(*this, gradients);
   loop_->before_pass(probe);
-  for (const training::Sight& sight : probe.seen()) {
+  for (const Sight& sight : probe.seen()) {
     const ByteSpan values = probe.gradient(sight.tensor)->values;
     if (sight.size.value_or(0) == 0) {
       carried_.erase(sight.tensor);
@@ -133,8 +132,8 @@ void Observer::note_left(std::span<const SeenGradient> gradients) {
 
 void Observer::note_applied(std::span<const SeenGradient> gradients) {
   HostProbe probe(*this, gradients);
-  training::Numbers given;
-  training::Numbers missing;
+  Numbers given;
+  Numbers missing;
   for (const SeenGradient& gradient : gradients)
     if (const std::optional<std::size_t> t = tensors_[gradient.parameter])
       (gradient.exists ? given : missing).push_back(*t);
@@ -149,7 +148,7 @@ void Observer::discard() {
   find_pending();
 }
 
-std::unique_ptr<training::Settlement> Observer::save(std::span<const SeenGradient> left) const {
+std::unique_ptr<Settlement> Observer::save(std::span<const SeenGradient> left) const {
   HostProbe probe(*this, left);
   return loop_->save(&probe);
 }
@@ -164,7 +163,7 @@ std::optional<double> Observer::follow(ByteSpan journal) {
 
 void Observer::assume_step() {
   if (is_watching_) return;
-  training::Numbers all(parameters_->size());
+  Numbers all(parameters_->size());
   std::iota(all.begin(), all.end(), std::size_t{0});
   loop_->before_step(all, {}, nullptr);
   loop_->after_step();
@@ -210,4 +209,4 @@ void Observer::forget_gradients() {
   find_pending();
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

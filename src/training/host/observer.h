@@ -1,4 +1,4 @@
-// Reports a loop's events to training::Loop, and answers it from gradients in host memory.
+// Reports a loop's events to Loop, and answers it from gradients in host memory.
 #pragma once
 
 #include <map>
@@ -6,12 +6,12 @@
 #include "training/host/layout.h"
 #include "training/loop.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 class Observer {
  public:
   /// `parameters` has the number of each of the loop's tensors. The arguments must outlive it.
-  Observer(const Layout& layout, const std::vector<std::size_t>& parameters, training::Loop& loop);
+  Observer(const Layout& layout, const std::vector<std::size_t>& parameters, Loop& loop);
 
   /// Returns the loop's number of a parameter, unless the method leaves that alone.
   std::optional<std::size_t> tensor_of(std::size_t parameter) const { return tensors_[parameter]; }
@@ -22,7 +22,7 @@ class Observer {
   void note_left(std::span<const SeenGradient> gradients);
   void note_applied(std::span<const SeenGradient> gradients);
   void discard();
-  std::unique_ptr<training::Settlement> save(std::span<const SeenGradient> left) const;
+  std::unique_ptr<Settlement> save(std::span<const SeenGradient> left) const;
   /// Takes another rank's journal in place of those calls, and returns its loss scale.
   std::optional<double> follow(ByteSpan journal);
 
@@ -49,13 +49,13 @@ class Observer {
 
   const Layout* layout_;
   const std::vector<std::size_t>* parameters_;
-  training::Loop* loop_;
+  Loop* loop_;
   std::vector<std::optional<std::size_t>> tensors_;
   bool is_watching_ = false;
   bool has_looked_ = false;  ///< The loop's gradients have been seen since the last pass.
   std::map<std::size_t, Bytes> carried_;
-  training::Accumulating accumulating_;
-  training::Flags is_pending_;
+  Accumulating accumulating_;
+  Flags is_pending_;
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

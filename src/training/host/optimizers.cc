@@ -2,11 +2,11 @@
 
 #include "training/delay.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 training::Optimizer optimizer_of(const OptimizerSettings& settings) {
-  using Kind = training::Optimizer::Kind;
+  using Kind = Optimizer::Kind;
   if (const auto* sgd = std::get_if<SgdSettings>(&settings))
     return {.kind = Kind::sgd, .name = "SGD", .momentum = sgd->momentum, .nesterov = sgd->nesterov};
   if (const auto* adam = std::get_if<AdamSettings>(&settings)) {
@@ -127,9 +127,9 @@ bool Optimizers::have_history() const {
 
 void Optimizers::for_each_group(
     const LossyMeans& lossy,
-    const std::function<void(const training::Numbers&, const training::Optimizer&)>& visit) const {
+    const std::function<void(const Numbers&, const Optimizer&)>& visit) const {
   const std::vector<std::size_t>& parameters = lossy.parameters();
-  training::Numbers group;
+  Numbers group;
   for (std::size_t t = 0; t < parameters.size(); ++t) {
     const auto& described = records_[parameters[t]].described;
     group.push_back(t);
@@ -141,22 +141,19 @@ void Optimizers::for_each_group(
 
 void Optimizers::hand_over(LossyMeans& lossy) {
   reset();
-  for_each_group(lossy,
-                 [&](const training::Numbers& tensors, const training::Optimizer& optimizer) {
-                   for (const std::size_t t :
-                        lossy.loop().describe(training::Fact::stepped_by, tensors, optimizer))
-                     records_[lossy.parameters()[t]].is_taken_over = true;
-                 });
+  for_each_group(lossy, [&](const Numbers& tensors, const Optimizer& optimizer) {
+    for (const std::size_t t : lossy.loop().describe(Fact::stepped_by, tensors, optimizer))
+      records_[lossy.parameters()[t]].is_taken_over = true;
+  });
 }
 
 void Optimizers::adapt(LossyMeans& lossy, const std::vector<bool>& is_used) {
-  for_each_group(
-      lossy, [&](const training::Numbers& tensors, const training::Optimizer& optimizer) {
-        const auto [mean_factors, delays] = lossy.loop().adapt(tensors, tensors, optimizer);
-        for (const auto& [t, factor] : mean_factors)
-          records_[lossy.parameters()[t]].mean_factor = factor;
-        for (const auto& [t, delay] : delays) records_[lossy.parameters()[t]].delay = delay;
-      });
+  for_each_group(lossy, [&](const Numbers& tensors, const Optimizer& optimizer) {
+    const auto [mean_factors, delays] = lossy.loop().adapt(tensors, tensors, optimizer);
+    for (const auto& [t, factor] : mean_factors)
+      records_[lossy.parameters()[t]].mean_factor = factor;
+    for (const auto& [t, delay] : delays) records_[lossy.parameters()[t]].delay = delay;
+  });
   for (const std::size_t p : lossy.parameters()) {
     Record& record = records_[p];
     record.is_changed =
@@ -190,11 +187,11 @@ std::optional<SgdSettings> Optimizers::sgd(std::size_t parameter) {
     // The dampening undoes the mean's factor. It also gives the weight decay the whole weight that
     // it has under the momentum, at once, so that must not be spread over further steps.
     sgd.dampening = 1 - (1 - given->dampening) / record.mean_factor;
-    sgd.momentum = training::kLeastMomentum;
+    sgd.momentum = kLeastMomentum;
     sgd.nesterov = false;
   } else if (record.delay > 0 && sgd.momentum > 0 && sgd.momentum < 1) {
     std::tie(sgd.momentum, sgd.dampening) =
-        training::compensated_sgd(sgd.momentum, sgd.dampening, record.delay);
+        compensated_sgd(sgd.momentum, sgd.dampening, record.delay);
     sgd.nesterov = false;
   }
   return sgd;
@@ -206,9 +203,9 @@ std::optional<AdamSettings> Optimizers::adam(std::size_t parameter, std::uint64_
   AdamSettings adam = *given;
   if (const double delay = records_[parameter].delay; delay > 0) {
     std::tie(adam.beta1, adam.beta2) =
-        training::compensated_adam(adam.beta1, adam.beta2, adam.steps.value_or(steps), delay);
+        compensated_adam(adam.beta1, adam.beta2, adam.steps.value_or(steps), delay);
   }
   return adam;
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -5,7 +5,7 @@
 
 #include "training/host/lossy_means.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 class Optimizers {
  public:
@@ -36,7 +36,7 @@ class Optimizers {
  private:
   struct Description {
     std::optional<OptimizerSettings> settings;
-    training::Optimizer optimizer;
+    Optimizer optimizer;
   };
   struct Record {
     std::shared_ptr<const Description> described;
@@ -48,9 +48,8 @@ class Optimizers {
   };
 
   /// Calls `visit` for each run of tensors that share a description.
-  void for_each_group(
-      const LossyMeans& lossy,
-      const std::function<void(const training::Numbers&, const training::Optimizer&)>& visit) const;
+  void for_each_group(const LossyMeans& lossy,
+                      const std::function<void(const Numbers&, const Optimizer&)>& visit) const;
   template <typename Settings>
   const Settings* read(std::size_t parameter);
 
@@ -58,4 +57,4 @@ class Optimizers {
   bool are_unread_ = false;
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

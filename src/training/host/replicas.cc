@@ -6,7 +6,7 @@
 
 #include "base/fail.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 /// A schedule that calls cos or pow in f32 may be some roundings off on another CPU.
@@ -101,4 +101,4 @@ void Replicas::end_step(bool has_succeeded) noexcept {
   buffers_.reset();
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

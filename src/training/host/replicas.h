@@ -8,7 +8,7 @@
 #include "training/host/mirror.h"
 #include "training/host/weight_sample.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 class Replicas {
  public:
@@ -51,4 +51,4 @@ class Replicas {
   Mirror leaders_buffers_;
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -9,7 +9,7 @@
 #include "training/host/local_group.h"
 #include "training/inheritance.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 using training::Inheritance;
@@ -137,8 +137,7 @@ SavedRank reshard(const SavedJob& job, std::string_view spec,
   for (const auto& [name, target] : targets) {
     for (const LossyArray kind : kElementArrays)
       if (!own.array(name, kind).empty())
-        training::finish_inheriting(own.writable_array(name, kind), kind, old_nodes,
-                                    target.replicas);
+        finish_inheriting(own.writable_array(name, kind), kind, old_nodes, target.replicas);
   }
   result.steps = result.steps.value_or(own.step());
   result.history.sizes.clear();  // These describe the gradients of an old rank.
@@ -147,4 +146,4 @@ SavedRank reshard(const SavedJob& job, std::string_view spec,
   return {.bytes = *bytes, .owner = bytes};
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -7,7 +7,7 @@
 
 #include "training/host/saved_averager.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 /// The result of `save` on one rank.
 struct SavedRank {
@@ -34,4 +34,4 @@ SavedRank reshard(const SavedJob& job, std::string_view spec,
                   const std::vector<LossyTensor>& tensors, unsigned rank,
                   const std::vector<std::uint32_t>& nodes);
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

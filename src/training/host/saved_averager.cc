@@ -7,7 +7,7 @@
 #include "base/fail.h"
 #include "base/hash.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 constexpr std::uint32_t kAveragerMagic = 0x56415747;  // "GWAV"
@@ -43,8 +43,7 @@ void write_entry(const Map& map, const std::string& name, ByteWriter& out, ToNum
   found == map.end() ? write_numbers({}, out) : write_numbers(numbers(found->second), out);
 }
 
-void write_history(const training::History& history, std::span<const std::string> names,
-                   ByteWriter& out) {
+void write_history(const History& history, std::span<const std::string> names, ByteWriter& out) {
   for (const bool flag : {history.sums_elsewhere, history.keeps_copies, history.is_spike})
     out.u8(flag ? 1 : 0);
   out.u64(history.trace);
@@ -61,7 +60,7 @@ void write_history(const training::History& history, std::span<const std::string
   }
 }
 
-void read_history(ByteReader& in, std::span<const std::string> names, training::History& history) {
+void read_history(ByteReader& in, std::span<const std::string> names, History& history) {
   for (bool* const flag : {&history.sums_elsewhere, &history.keeps_copies, &history.is_spike})
     *flag = in.u8("flag") != 0;
   history.trace = in.u64("trace");
@@ -138,4 +137,4 @@ SavedAverager SavedAverager::parse(ByteSpan bytes) {
   return saved;
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -9,7 +9,7 @@
 #include "gradwire/lossy.h"
 #include "training/history.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 struct SavedAverager {
   /// Throws corrupt, truncated or unsupported. The result refers to `bytes`.
@@ -22,8 +22,8 @@ struct SavedAverager {
   /// It has no nodes under a lossless spec, and the later members are then empty too.
   LocalGroup group;
   std::vector<std::string> names;  ///< It has an entry for each of the group's coders.
-  training::History history;
+  History history;
   ByteSpan state;  ///< These are the bytes of LossyState::save.
 };
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

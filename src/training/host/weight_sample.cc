@@ -8,7 +8,7 @@
 #include "base/formatted.h"
 #include "lossy/codec/elements.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 namespace {
 
 constexpr std::uint64_t kStepsBetweenSamples = 8;
@@ -95,4 +95,4 @@ WeightReader flat_weight_reader(const Layout& layout, std::span<std::uint8_t> we
   };
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

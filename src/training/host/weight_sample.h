@@ -6,7 +6,7 @@
 #include "base/bytes.h"
 #include "training/host/layout.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training::host {
 
 class WeightSample {
  public:
@@ -40,4 +40,4 @@ class WeightSample {
 /// Returns a reader of weights that are laid out like the gradients. Both must outlive it.
 WeightReader flat_weight_reader(const Layout& layout, std::span<std::uint8_t> weights);
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training::host

@@ -1,8 +1,8 @@
-// How a model's copies travel between ranks. The library implements this on bytes, and replica.h
-// supplies LibTorch's tensors and optimizers.
+// How a model's copies travel between ranks. The library implements this on bytes, and
+// libtorch/replica.h supplies LibTorch's tensors and optimizers.
 #pragma once
 
-#include "gradwire/libtorch/averager.h"
+#include "gradwire/detail/averager.h"
 
 namespace gradwire::mpi::detail {
 

@@ -2,7 +2,7 @@
 #pragma once
 
 #include "gradwire/averager.h"
-#include "gradwire/libtorch/inventory.h"
+#include "gradwire/detail/inventory.h"
 
 namespace gradwire::mpi::detail {
 

@@ -1,4 +1,4 @@
-#include "training/host/elements.h"
+#include "training/elements.h"
 
 #include <algorithm>
 #include <array>
@@ -10,7 +10,7 @@
 #include "feedback/gradient.h"
 #include "lossy/codec/elements.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training {
 namespace {
 
 using Block = std::array<float, 2048>;
@@ -115,4 +115,4 @@ bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor
   return is_finite;
 }
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training

@@ -6,7 +6,7 @@
 #include "base/bytes.h"
 #include "gradwire/dtype.h"
 
-namespace gradwire::mpi {
+namespace gradwire::training {
 
 double norm_of(ByteSpan elements, DType dtype);
 /// Returns every element whose index is a multiple of `stride`.
@@ -23,4 +23,4 @@ void convert_elements(ByteSpan from, DType from_dtype, std::span<std::uint8_t> t
 bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor,
                     std::span<std::uint8_t> to, DType to_dtype);
 
-}  // namespace gradwire::mpi
+}  // namespace gradwire::training
