@@ -85,6 +85,7 @@ FOR_BINDINGS = {
     for name in (
         "copies",
         "forks",
+        "inheritance",
         "lgc/access",
         "non_finite",
         "resuming",
@@ -92,6 +93,7 @@ FOR_BINDINGS = {
         "saved_size",
         "scratch",
         "shared_state",
+        "state",
         "tensor_state",
         "warm_up",
         "warnings",

@@ -1,9 +1,10 @@
 // The rule by which saved residuals move to another layout of the ranks.
-#include "training/inheritance.h"
+#include "methods/inheritance.h"
 
 #include <nanobind/stl/tuple.h>
 
 #include "bindings.h"
+#include "methods/state.h"
 
 namespace gradwire::python {
 namespace {
@@ -14,9 +15,9 @@ using FlatFloats = nb::ndarray<Float, nb::ndim<1>, nb::c_contig, nb::device::cpu
 using ShardFields = std::tuple<unsigned, unsigned, Shape, Shape, Shape,
                                std::optional<std::pair<std::uint64_t, std::uint64_t>>>;
 
-training::Shard shard_of(const ShardFields& fields) {
+lossy::Shard shard_of(const ShardFields& fields) {
   const auto& [replica, replicas, padded, offsets, sizes, rows] = fields;
-  const training::Shard shard{
+  const lossy::Shard shard{
       .replica = replica,
       .replicas = replicas,
       .padded = padded,
@@ -34,7 +35,7 @@ std::span<Float> floats_of(const FlatFloats<Float>& array) {
 }  // namespace
 
 void bind_inheritance(nb::module_& module) {
-  using training::Inheritance;
+  using lossy::Inheritance;
   using Input = const FlatFloats<const float>&;
   using Output = const FlatFloats<float>&;
   nb::class_<Inheritance>(module, "Inheritance")
@@ -43,15 +44,19 @@ void bind_inheritance(nb::module_& module) {
           [](Inheritance* self, const ShardFields& source, const ShardFields& target,
              LossyArray kind) { new (self) Inheritance(shard_of(source), shard_of(target), kind); })
       .def_prop_ro("size", &Inheritance::size)
-      .def("cut", [](const Inheritance& self, Input array,
-                     Output part) { self.cut(floats_of(array), floats_of(part)); })
-      .def("add", [](const Inheritance& self, Input part, Output array) {
-        self.add(floats_of(part), floats_of(array));
+      .def("cut", [](const Inheritance& self, Input array, Output part) {
+        self.cut(floats_of(array), floats_of(part));
       });
-  module.def("finish_inheriting", [](Output array, LossyArray kind, unsigned old, unsigned now) {
-    training::finish_inheriting(floats_of(array), kind, old, now);
-  });
-  module.def("afresh_warning", &training::afresh_warning);
+  module.def(
+      "inherit",
+      [](LossyState& state, const std::string& name, const ShardFields& target, LossyArray kind,
+         const std::vector<std::pair<ShardFields, FlatFloats<const float>>>& parts) {
+        lossy::Heir heir(exchange::LossyParameters::of(state).coders.at(name), shard_of(target),
+                         shard_of(parts.at(0).first).replicas);
+        for (const auto& [source, part] : parts) heir.take(shard_of(source), kind, floats_of(part));
+        heir.finish(kind);
+      });
+  module.def("afresh_warning", &lossy::afresh_warning);
 }
 
 }  // namespace gradwire::python

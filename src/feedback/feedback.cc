@@ -237,42 +237,23 @@ void Feedback::subtract(std::span<const std::uint32_t> indices, std::span<const 
   });
 }
 
-std::span<float> Feedback::writable_residual() {
-  if (options_.kind == FeedbackKind::none) return {};
+StateArray& Feedback::writable_residual() {
   is_edited_ = true;
-  residual_.create(padded());
-  return residual_.values().first(elements_);
+  if (options_.kind != FeedbackKind::none) residual_.create(padded());
+  return residual_;
 }
 
-std::span<float> Feedback::writable_momentum() {
-  if (options_.kind != FeedbackKind::dgc) return {};
+StateArray& Feedback::writable_momentum() {
   is_edited_ = true;
-  momentum_.create(padded());
-  return momentum_.values().first(elements_);
+  if (options_.kind == FeedbackKind::dgc) momentum_.create(padded());
+  return momentum_;
 }
 
-void Feedback::assign_sum(std::span<const Feedback* const> states) {
-  for (const auto array : {&Feedback::residual_, &Feedback::momentum_}) {
-    std::vector<const StateArray*> terms;
-    for (const Feedback* state : states)
-      if (!(state->*array).empty()) terms.push_back(&(state->*array));
-    StateArray& sums = this->*array;
-    if (terms.size() <= 1) {
-      terms.empty() ? sums = StateArray() : sums = *terms.front();
-      continue;
-    }
-    sums.create(padded());
-    const std::span<float> output = sums.values();
-    std::vector<std::span<const float>> inputs(terms.size());
-    std::ranges::transform(terms, inputs.begin(), [](const auto* term) { return term->values(); });
-    for (std::size_t i = 0; i < elements_; ++i) {
-      double sum = 0;
-      for (const std::span<const float> input : inputs) sum += double{input[i]};
-      output[i] = static_cast<float>(sum);
-    }
-  }
-  is_edited_ = states.size() != 1 || states.front()->is_edited_;
-  if (!is_edited_) largest_ = states.front()->largest_;
+void Feedback::copy_arrays(const Feedback& from) {
+  residual_ = from.residual_;
+  momentum_ = from.momentum_;
+  is_edited_ = from.is_edited_;
+  largest_ = from.largest_;
 }
 
 // The bytes are the version, the kind, the number of dimensions and their lengths as varints, and
@@ -280,7 +261,7 @@ void Feedback::assign_sum(std::span<const Feedback* const> states) {
 // without the momentum, which is zero.
 void Feedback::save(const ByteSink& sink) const {
   const bool is_dgc = options_.kind == FeedbackKind::dgc;
-  const bool has_momentum = std::ranges::any_of(momentum(), [](float value) { return value != 0; });
+  const bool has_momentum = !momentum_.is_zero();
   Bytes bytes;
   ByteWriter out(bytes);
   out.u8(is_dgc && !has_momentum ? kVersionWithoutMomentum : kVersion);

@@ -83,15 +83,18 @@ class Feedback {
   // An array that is not in use is empty, and stands for zeros. See StateMemory about forks.
   std::span<const float> residual() const { return view(residual_); }
   std::span<const float> momentum() const { return view(momentum_); }
+  /// These are padded with zeros.
+  const StateArray& residual_array() const noexcept { return residual_; }
+  const StateArray& momentum_array() const noexcept { return momentum_; }
   /// The arrays of this kind, created if necessary, to write finite values to between steps.
-  std::span<float> writable_residual();
-  std::span<float> writable_momentum();
+  StateArray& writable_residual();
+  StateArray& writable_momentum();
   void keep_from_children() noexcept {
     residual_.keep_from_children();
     momentum_.keep_from_children();
   }
-  /// Replaces the arrays by the sums of those of other states of the same tensor.
-  void assign_sum(std::span<const Feedback* const> states);
+  /// Takes the arrays of another state of the same tensor.
+  void copy_arrays(const Feedback& from);
 
   void save(const ByteSink& sink) const;
   /// Throws invalid_argument for another kind or shape, unsupported for another version, truncated

@@ -7,16 +7,8 @@
 namespace gradwire::feedback {
 namespace {
 
-std::vector<float> copy_unless_zero(std::span<const float> values) {
-  if (std::ranges::all_of(values, [](float value) { return value == 0; })) return {};
-  return {values.begin(), values.end()};
-}
-
-void scale_change(std::span<const float> before, float factor, std::span<float> now) {
-  for (std::size_t i = 0; i < now.size(); ++i) {
-    const float old = before.empty() ? 0 : before[i];
-    now[i] = ((1 - factor) * old) + (factor * now[i]);
-  }
+StateArray copy_unless_zero(const StateArray& array) {
+  return array.is_zero() ? StateArray() : array;
 }
 
 }  // namespace
@@ -40,8 +32,8 @@ void SpikeGuard::before_add(const Feedback& feedback, const Gradient& piece, std
     return;
   }
   before_ = Copy{
-      .residual = copy_unless_zero(feedback.residual()),
-      .momentum = copy_unless_zero(feedback.momentum()),
+      .residual = copy_unless_zero(feedback.residual_array()),
+      .momentum = copy_unless_zero(feedback.momentum_array()),
   };
 }
 
@@ -52,9 +44,9 @@ double SpikeGuard::take_size() noexcept {
 
 void SpikeGuard::scale(Feedback& feedback, float factor) const {
   if (!before_) return;
-  scale_change(before_->residual, factor, feedback.writable_residual());
-  if (!feedback.momentum().empty())
-    scale_change(before_->momentum, factor, feedback.writable_momentum());
+  feedback.writable_residual().combine(factor, 1 - factor, before_->residual);
+  if (!feedback.momentum_array().empty())
+    feedback.writable_momentum().combine(factor, 1 - factor, before_->momentum);
 }
 
 }  // namespace gradwire::feedback

@@ -3,7 +3,6 @@
 #pragma once
 
 #include <optional>
-#include <vector>
 
 #include "feedback/feedback.h"
 
@@ -32,8 +31,8 @@ class SpikeGuard {
  private:
   /// An array of zeros is empty.
   struct Copy {
-    std::vector<float> residual;
-    std::vector<float> momentum;
+    StateArray residual;
+    StateArray momentum;
   };
 
   std::optional<double> limit_;

@@ -29,6 +29,21 @@ class BasicStateArray {
   StateMemory memory_;
 };
 
-using StateArray = BasicStateArray<float>;
+/// Its operations are all that a training loop needs, so that it never reads the values itself.
+/// An empty array stands for zeros, and none of them changes it.
+class StateArray : public BasicStateArray<float> {
+ public:
+  using BasicStateArray::BasicStateArray;
+
+  void scale(float factor);
+  /// Makes each value `own` times itself plus `factor` times that of an array of the same size.
+  void combine(float own, float factor, const StateArray& other);
+  void add(float factor, const StateArray& other) {
+    if (!other.empty()) combine(1, factor, other);
+  }
+  bool is_zero() const;
+  /// Estimates the sum of squares of the first `count` values from a few thousand.
+  double estimated_squares(std::size_t count) const;
+};
 
 }  // namespace gradwire::feedback

@@ -5,6 +5,7 @@
 
 #include "base/fail.h"
 #include "exchange/exact/pieces.h"
+#include "methods/inheritance.h"
 #include "methods/saved_state.h"
 #include "methods/state.h"
 
@@ -63,7 +64,13 @@ Bytes merged_state(const SavedState& base, const std::vector<SavedState>& ranks,
   for (const auto& [name, first] : base.tensors) {
     if (was_exempt_stack(methods, name, first)) continue;
     const LossyTensor tensor{.name = name, .shape = first.shape, .exact = first.is_exact};
-    std::vector<TensorCoder> inherited;
+    const auto loaded = [&](ByteSpan state) {
+      TensorCoder coder = methods.of(tensor.name).make_coder(tensor, rank, world);
+      coder.load(state);
+      return coder;
+    };
+    std::deque<TensorCoder> coders;
+    std::vector<Heir::Ancestor> inherited;
     for (const SavedState& one : ranks) {
       const auto found = one.tensors.find(name);
       if (found == one.tensors.end())
@@ -71,12 +78,14 @@ Bytes merged_state(const SavedState& base, const std::vector<SavedState>& ranks,
       check_shape(name, first.shape, found->second.shape);
       check_exact(name, first.is_exact, found->second.is_exact);
       if (one.rank % world != rank) continue;
-      inherited.push_back(methods.of(tensor.name).make_coder(tensor, rank, world));
-      inherited.back().load(found->second.state);
+      inherited.push_back({.coder = &coders.emplace_back(loaded(found->second.state)),
+                           .shard = Shard::whole(tensor.shape, one.rank, one.world)});
     }
     TensorCoder coder = methods.of(tensor.name).make_coder(tensor, rank, world);
-    coder.load(first.state);
-    coder.inherit(inherited, base.world);
+    Heir heir(coder, Shard::whole(tensor.shape, rank, world), base.world);
+    heir.take_shared(loaded(first.state));
+    heir.take(inherited);
+    heir.finish();
     const Bytes& state = states.emplace_back(coder.save());
     merged.tensors.emplace(
         name, SavedTensor{.shape = first.shape, .is_exact = first.is_exact, .state = state});

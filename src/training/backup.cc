@@ -5,11 +5,6 @@
 namespace gradwire::training {
 namespace {
 
-/// An empty `terms` stands for zeros.
-void add_scaled(std::span<const float> terms, float factor, std::span<float> sums) {
-  for (std::size_t i = 0; i < terms.size(); ++i) sums[i] += factor * terms[i];
-}
-
 /// Most tensors that are sent losslessly have no state.
 bool keeps_anything(const lossy::TensorCoder& coder) {
   return !coder.is_exact() || coder.pipeline().feedback.kind == feedback::FeedbackKind::dgc;
@@ -73,8 +68,8 @@ void Backup::take_back(std::size_t t, bool sets_aside) {
     keeps_copies_ = true;
   }
   for (auto& [kind, change] : changes) {
-    add_scaled(tensors_->array(t, kind), -1, change.values());
-    add_scaled(record.aside[kind].values(), 1, change.values());
+    change.add(-1, tensors_->array(t, kind));
+    change.add(1, record.aside[kind]);
     record.aside[kind] = std::move(change);
   }
 }
@@ -93,8 +88,7 @@ void Backup::close(std::size_t t, bool puts_back) {
 
 void Backup::withhold(std::size_t t, double share) {
   records_[t].withheld = copy_arrays(t);
-  for (auto& [kind, rest] : records_[t].withheld)
-    for (float& value : rest.values()) value *= static_cast<float>(1 - share);
+  for (auto& [kind, rest] : records_[t].withheld) rest.scale(static_cast<float>(1 - share));
   tensors_->scale(t, share, kAllArrays);
 }
 
@@ -117,15 +111,14 @@ void Backup::release() {
 Backup::Arrays Backup::copy_arrays(std::size_t t) const {
   Arrays copies;
   for (const LossyArray kind : kAllArrays)
-    if (const auto values = tensors_->array(t, kind); !values.empty()) copies.emplace(kind, values);
+    if (const auto& values = tensors_->array(t, kind); !values.empty())
+      copies.emplace(kind, values);
   return copies;
 }
 
 void Backup::add(std::size_t t, const Arrays& changes) const {
-  for (const auto& [kind, change] : changes) {
-    const std::span<float> sums = tensors_->coder(t)->writable_array(kind);
-    if (!sums.empty()) add_scaled(change.values(), 1, sums);
-  }
+  for (const auto& [kind, change] : changes)
+    tensors_->coder(t)->writable_state_array(kind).add(1, change);
 }
 
 }  // namespace gradwire::training

@@ -13,17 +13,6 @@ constexpr double kMostRemoved = 0.75;
 constexpr double kMostResidual = 1000;
 constexpr double kGradientsPerDelay = 20;  ///< A momentum of 0.9 adds each gradient ten times.
 
-/// An odd stride visits all columns of a matrix whose width is a power of two.
-double estimated_squares(std::span<const float> values) {
-  constexpr std::size_t kSample = 8192;
-  const std::size_t stride = (values.size() / kSample) | 1U;
-  double squares = 0;
-  double count = 0;
-  for (std::size_t i = 0; i < values.size(); i += stride, ++count)
-    squares += double{values[i]} * double{values[i]};
-  return values.empty() ? 0 : squares * static_cast<double>(values.size()) / count;
-}
-
 double longest_delay(const LossyState& state) {
   double longest = 0;
   for (const LossyDelay& delay : state.delays()) longest = std::max(longest, delay.steps);
@@ -81,8 +70,10 @@ double OutcomeCheck::check_residual(const Spikes& spikes) {
   for (std::size_t t = 0; t < tensors_->size(); ++t) {
     if (spikes.usual_size(t) == 0) continue;
     gradient_squares += std::pow(spikes.usual_size(t), 2);
+    const lossy::TensorCoder* const coder = tensors_->coder(t);
+    if (coder == nullptr) continue;
     for (const LossyArray kind : {LossyArray::residual, LossyArray::mean_residual})
-      squares += estimated_squares(tensors_->array(t, kind));
+      squares += coder->state_array(kind).estimated_squares(coder->elements());
   }
   // Gradients shrink as a model converges, which must not look like a growing residual.
   largest_gradient_ = std::max(largest_gradient_, std::sqrt(gradient_squares));

@@ -30,16 +30,16 @@ lossy::TensorCoder* Tensors::coder(std::size_t t) const {
   return coders_[t];
 }
 
-std::span<const float> Tensors::array(std::size_t t, LossyArray kind) const {
+const feedback::StateArray& Tensors::array(std::size_t t, LossyArray kind) const {
+  static const feedback::StateArray kUnused;
   const lossy::TensorCoder* const own = coder(t);
-  return own != nullptr ? own->array(kind) : std::span<const float>();
+  return own != nullptr ? own->state_array(kind) : kUnused;
 }
 
 void Tensors::scale(std::size_t t, double factor, std::span<const LossyArray> kinds) const {
-  for (const LossyArray kind : kinds) {
-    if (array(t, kind).empty()) continue;
-    for (float& value : coder(t)->writable_array(kind)) value *= static_cast<float>(factor);
-  }
+  for (const LossyArray kind : kinds)
+    if (!array(t, kind).empty())
+      coder(t)->writable_state_array(kind).scale(static_cast<float>(factor));
 }
 
 }  // namespace gradwire::training

@@ -1,7 +1,6 @@
 // The tensors of a training loop by number, and their parts of a lossy method's state.
 #pragma once
 
-#include <array>
 #include <functional>
 #include <optional>
 #include <span>
@@ -19,16 +18,9 @@ using Flags = std::vector<bool>;
 /// A collective, which returns the largest of all ranks' numbers at each position.
 using Maximum = std::function<std::vector<std::int64_t>(std::vector<std::int64_t>)>;
 
-/// This rank's own gradients fill these arrays.
-inline constexpr std::array kOwnArrays{LossyArray::residual, LossyArray::momentum};
-/// These follow the means, and so all ranks' gradients.
-inline constexpr std::array kArraysOfMeans{LossyArray::mean_residual, LossyArray::mean_momentum};
-inline constexpr std::array kAllArrays{
-    LossyArray::residual,
-    LossyArray::momentum,
-    LossyArray::mean_residual,
-    LossyArray::mean_momentum,
-};
+using lossy::kAllArrays;
+using lossy::kArraysOfMeans;
+using lossy::kOwnArrays;
 
 class Tensors {
  public:
@@ -45,7 +37,7 @@ class Tensors {
   /// It is null until a bucket or a checkpoint has named the tensor.
   lossy::TensorCoder* coder(std::size_t t) const;
   /// It is empty while the array is not in use.
-  std::span<const float> array(std::size_t t, LossyArray kind) const;
+  const feedback::StateArray& array(std::size_t t, LossyArray kind) const;
   /// Multiplies those of a tensor's arrays that are in use.
   void scale(std::size_t t, double factor, std::span<const LossyArray> kinds) const;
 

@@ -321,29 +321,11 @@ void TensorCoder::load(ByteSpan bytes) {
 }
 
 void TensorCoder::copy_state(const TensorCoder& from) {
-  feedback_.assign_sum(std::array{&from.feedback_});
+  feedback_.copy_arrays(from.feedback_);
   sidco_ = from.sidco_;
   mean_momentum_ = from.mean_momentum_;
   mean_residual_ = from.mean_residual_;
   if (from.method_state_) method_state_ = from.method_state_->clone();
-}
-
-void TensorCoder::inherit(std::span<const TensorCoder> old, unsigned old_world) {
-  std::vector<const feedback::Feedback*> states;
-  mean_residual_ = feedback::StateArray();
-  for (const TensorCoder& coder : old) {
-    states.push_back(&coder.feedback_);
-    if (coder.mean_residual_.empty()) continue;
-    mean_residual_.create(elements());  // The next step passes on what this rank does not own.
-    const std::span<float> sums = mean_residual_.values();
-    const std::span<const float> terms = coder.mean_residual_.values();
-    for (std::size_t i = 0; i < elements(); ++i) sums[i] += terms[i];
-  }
-  feedback_.assign_sum(states);
-  const float factor = static_cast<float>(world_) / static_cast<float>(old_world);
-  for (const LossyArray kind : {LossyArray::residual, LossyArray::momentum})
-    if (!array(kind).empty())
-      for (float& value : writable_array(kind)) value *= factor;
 }
 
 void TensorCoder::keep_from_children() noexcept {
@@ -352,21 +334,21 @@ void TensorCoder::keep_from_children() noexcept {
   mean_residual_.keep_from_children();
 }
 
-std::span<const float> TensorCoder::array(LossyArray kind) const {
-  if (kind == LossyArray::residual) return feedback_.residual();
-  if (kind == LossyArray::momentum) return feedback_.momentum();
-  return kind == LossyArray::mean_residual ? mean_residual_.values() : mean_momentum_.values();
+const feedback::StateArray& TensorCoder::state_array(LossyArray kind) const noexcept {
+  if (kind == LossyArray::residual) return feedback_.residual_array();
+  if (kind == LossyArray::momentum) return feedback_.momentum_array();
+  return kind == LossyArray::mean_residual ? mean_residual_ : mean_momentum_;
 }
 
-std::span<float> TensorCoder::writable_array(LossyArray kind) {
+feedback::StateArray& TensorCoder::writable_state_array(LossyArray kind) {
   if (kind == LossyArray::residual) return feedback_.writable_residual();
   if (kind == LossyArray::momentum) return feedback_.writable_momentum();
   if (kind == LossyArray::mean_residual) {
     if (pipeline_.server_feedback && !is_exact()) mean_residual_.create(elements());
-    return mean_residual_.values();
+    return mean_residual_;
   }
   if (pipeline_.feedback.kind == feedback::FeedbackKind::dgc) mean_momentum_.create(elements());
-  return mean_momentum_.values();
+  return mean_momentum_;
 }
 
 }  // namespace gradwire::lossy

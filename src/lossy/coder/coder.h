@@ -10,6 +10,7 @@
 // A method without error feedback skips steps 1 and 3, and compresses the gradient itself.
 #pragma once
 
+#include <array>
 #include <memory>
 
 #include "feedback/spike_guard.h"
@@ -22,6 +23,17 @@
 namespace gradwire::lossy {
 
 using feedback::Gradient;
+
+/// This rank's own gradients fill these arrays.
+inline constexpr std::array kOwnArrays{LossyArray::residual, LossyArray::momentum};
+/// These follow the means, and so all ranks' gradients.
+inline constexpr std::array kArraysOfMeans{LossyArray::mean_residual, LossyArray::mean_momentum};
+inline constexpr std::array kAllArrays{
+    LossyArray::residual,
+    LossyArray::momentum,
+    LossyArray::mean_residual,
+    LossyArray::mean_momentum,
+};
 
 // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
 struct CoderStep {
@@ -130,12 +142,17 @@ class TensorCoder {
   /// Returns a coder for the same tensor, without residuals.
   TensorCoder empty_copy() const;
   void copy_state(const TensorCoder& from);
-  /// Replaces the residuals by the sums of those of `old`, which may be empty. They are scaled to
-  /// add as much to the mean over these ranks as they did to that over `old_world`.
-  void inherit(std::span<const TensorCoder> old, unsigned old_world);
-  /// See LossyState.
-  std::span<const float> array(LossyArray kind) const;
-  std::span<float> writable_array(LossyArray kind);
+  /// It is empty while it is not in use, and may be padded with zeros.
+  const feedback::StateArray& state_array(LossyArray kind) const noexcept;
+  /// Creates it, unless the method has no such array.
+  feedback::StateArray& writable_state_array(LossyArray kind);
+  /// The same without the padding. See LossyState.
+  std::span<const float> array(LossyArray kind) const {
+    return unpadded(state_array(kind).values());
+  }
+  std::span<float> writable_array(LossyArray kind) {
+    return unpadded(writable_state_array(kind).values());
+  }
   /// See StateMemory.
   void keep_from_children() noexcept;
 
@@ -153,6 +170,10 @@ class TensorCoder {
  private:
   using Change = std::function<void(TensorCoder&)>;
 
+  template <typename Float>
+  std::span<Float> unpadded(std::span<Float> values) const noexcept {
+    return values.first(std::min(values.size(), elements()));
+  }
   void defer(Change change);
   std::size_t asked_of_whole(const CoderStep& step) const noexcept;
 

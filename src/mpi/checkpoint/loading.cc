@@ -4,10 +4,10 @@
 #include <memory>
 
 #include "base/fail.h"
+#include "methods/inheritance.h"
 #include "mpi/checkpoint/loading_plan.h"
 #include "mpi/control/other_calls.h"
 #include "mpi/transport/reserve.h"
-#include "training/inheritance.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -148,7 +148,7 @@ class RunLoader {
       if (was_lossy && method.is_lossy() && !has_files) {
         afresh.warning = "the checkpoint's .gwav files are gone, so the method starts afresh";
       } else if (was_lossy || method.is_lossy()) {
-        afresh.warning = training::afresh_warning(saved.spec, method.spec().text);
+        afresh.warning = lossy::afresh_warning(saved.spec, method.spec().text);
       }
       return afresh;
     });

@@ -1,26 +1,19 @@
 #include "training/host/resharding.h"
 
 #include <algorithm>
-#include <array>
 #include <map>
 
 #include "base/fail.h"
+#include "methods/inheritance.h"
 #include "methods/row_slice.h"
+#include "methods/state.h"
 #include "training/host/local_group.h"
-#include "training/inheritance.h"
 
 namespace gradwire::training::host {
 namespace {
 
-using training::Inheritance;
-using training::Shard;
-
-constexpr std::array kElementArrays{
-    LossyArray::residual,
-    LossyArray::momentum,
-    LossyArray::mean_residual,
-    LossyArray::mean_momentum,
-};
+using lossy::Heir;
+using lossy::Shard;
 
 exchange::Topology topology_of_group(const LocalGroup& group) {
   return {group.nodes, static_cast<unsigned>(group.nodes.size())};
@@ -37,13 +30,7 @@ std::map<std::string, Shard> shards_of(const SavedAverager& saved,
   std::map<std::string, Shard> shards;
   for (const LossyTensor& tensor : tensors) {
     if (!coders.contains(tensor.name)) continue;
-    const Shard whole{
-        .replica = topology.node_of(group.rank),
-        .replicas = topology.count(),
-        .padded = tensor.shape,
-        .offsets = Shard::Shape(tensor.shape.size()),
-        .sizes = tensor.shape,
-    };
+    const auto whole = Shard::whole(tensor.shape, topology.node_of(group.rank), topology.count());
     if (coders[tensor.name] == position) {
       shards.emplace(tensor.name, whole);
     } else if (coders[tensor.name] == LocalGroup::kSliced && position < group.slices) {
@@ -65,23 +52,8 @@ void check_same_step(const SavedAverager& saved, unsigned rank, const SavedAvera
     fail(ErrorKind::invalid_argument, "states 0 and {} are of different steps or runs", rank);
 }
 
-/// Adds what a shard inherits from one of an old rank.
-void inherit_shard(const std::string& name, LossyState& old, const Shard& source, LossyState& own,
-                   const Shard& target) {
-  old.add_tensor({.name = name, .shape = source.padded});
-  if (source.padded == target.padded && source.offsets == target.offsets &&
-      source.replica == target.replica % source.replicas) {
-    own.copy_tensor(old, name);  // This brings its warm starts and thresholds.
-    for (const LossyArray kind : kElementArrays)
-      if (!own.array(name, kind).empty()) std::ranges::fill(own.writable_array(name, kind), 0);
-  }
-  for (const LossyArray kind : kElementArrays) {
-    const Inheritance inheritance(source, target, kind);
-    if (inheritance.size() == 0 || old.array(name, kind).empty()) continue;
-    std::vector<float> part(inheritance.size());
-    inheritance.cut(old.array(name, kind), part);
-    inheritance.add(part, own.writable_array(name, kind));
-  }
+lossy::TensorCoder& coder_of(LossyState& state, const std::string& name, const Shard& shard) {
+  return exchange::LossyParameters::of(state).coder({.name = name, .shape = shard.padded});
 }
 
 }  // namespace
@@ -120,8 +92,9 @@ SavedRank reshard(const SavedJob& job, std::string_view spec,
   const exchange::Topology old_topology = topology_of_group(head.group);
   const unsigned old_nodes = old_topology.count();
   LossyState own = outline(node, result.group.node_count());
-  const std::map<std::string, Shard> targets = shards_of(result, tensors);
-  for (const auto& [name, target] : targets) own.add_tensor({.name = name, .shape = target.padded});
+  std::map<std::string, Heir> heirs;
+  for (const auto& [name, target] : shards_of(result, tensors))
+    heirs.try_emplace(name, coder_of(own, name, target), target, old_nodes);
   for (unsigned old_node = node % old_nodes; old_node < old_nodes;
        old_node += result.group.node_count()) {
     for (const unsigned old_rank : old_topology.members(old_node)) {
@@ -130,15 +103,14 @@ SavedRank reshard(const SavedJob& job, std::string_view spec,
       check_same_step(saved, old_rank, head);
       LossyState old(spec, old_node, old_nodes);
       old.load(saved.state);
-      for (const auto& [name, source] : shards_of(saved, tensors))
-        if (targets.contains(name)) inherit_shard(name, old, source, own, targets.at(name));
+      for (const auto& [name, source] : shards_of(saved, tensors)) {
+        if (!heirs.contains(name)) continue;
+        const Heir::Ancestor ancestor{.coder = &coder_of(old, name, source), .shard = source};
+        heirs.at(name).take({&ancestor, 1});
+      }
     }
   }
-  for (const auto& [name, target] : targets) {
-    for (const LossyArray kind : kElementArrays)
-      if (!own.array(name, kind).empty())
-        finish_inheriting(own.writable_array(name, kind), kind, old_nodes, target.replicas);
-  }
+  for (auto& [name, heir] : heirs) heir.finish();
   result.steps = result.steps.value_or(own.step());
   result.history.sizes.clear();  // These describe the gradients of an old rank.
   const auto bytes = std::make_shared<Bytes>(result.head());

@@ -1,5 +1,5 @@
 // Turns the saved lossy states of one job into those of a job with other ranks, nodes or trained
-// tensors. training/inheritance.h has the rule.
+// tensors. methods/inheritance.h has the rule.
 #pragma once
 
 #include <functional>

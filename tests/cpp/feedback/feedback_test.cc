@@ -131,7 +131,7 @@ TEST(Dgc, SavesNoMomentumThatIsZero) {
   Feedback feedback = make({.kind = FeedbackKind::dgc}, {2});
   ASSERT_TRUE(add_to(feedback, Values{1, 2}));
   const Bytes with_momentum = saved(feedback);
-  std::ranges::fill(feedback.writable_momentum(), 0.0F);
+  std::ranges::fill(feedback.writable_momentum().values(), 0.0F);
   const Bytes without = saved(feedback);
   EXPECT_EQ(without.size(), with_momentum.size() - (2 * sizeof(float)));
   feedback.load(with_momentum);
@@ -393,34 +393,6 @@ TEST(Feedback, RefusesDamagedState) {
   store(infinite.data() + infinite.size() - 4, INFINITY);
   const std::string message = refusal(ErrorKind::corrupt, [&] { feedback.load(infinite); });
   EXPECT_NE(message.find("momentum"), std::string::npos) << message;
-}
-
-TEST(Feedback, MergingKeepsTheSumOfAllStates) {
-  for (const unsigned old_world : {1u, 3u, 5u})
-    for (const unsigned new_world : {1u, 2u, 5u, 7u}) {
-      std::vector<Feedback> states;
-      std::vector<const Feedback*> old;
-      for (unsigned k = 0; k < old_world; ++k)
-        states.push_back(used({.kind = FeedbackKind::dgc, .world = old_world}, k));
-      for (const Feedback& state : states) old.push_back(&state);
-      std::vector<double> kept(40), dealt(40), size(40);
-      const auto count = [](const Feedback& state, std::vector<double>& sums) {
-        for (std::size_t i = 0; i < 20; ++i) sums[i] += double{state.residual()[i]};
-        for (std::size_t i = 0; i < 20; ++i) sums[20 + i] += double{state.momentum()[i]};
-      };
-      for (const Feedback& state : states) count(state, kept);
-      for (unsigned rank = 0; rank < std::min(new_world, old_world); ++rank) {
-        std::vector<const Feedback*> inherited;
-        for (std::size_t k = rank; k < old.size(); k += new_world) inherited.push_back(old[k]);
-        Feedback merged = used({.kind = FeedbackKind::dgc}, 99);
-        merged.assign_sum(inherited);
-        count(merged, dealt);
-        for (std::size_t i = 0; i < 20; ++i) size[i] += std::fabs(double{merged.residual()[i]});
-        for (std::size_t i = 0; i < 20; ++i)
-          size[20 + i] += std::fabs(double{merged.momentum()[i]});
-      }
-      for (std::size_t i = 0; i < 40; ++i) EXPECT_NEAR(dealt[i], kept[i], 1.01 * kUnit * size[i]);
-    }
 }
 
 TEST(Feedback, RefusesWhatDoesNotFitTheParameter) {

@@ -98,7 +98,7 @@ TEST(Gradient, AKnownNormHidesNeitherAnInfinityNorAnOverflow) {
     std::vector<float> values(2 * Feedback::kBlockValues, 1);
     values.back() = bad;
     Feedback feedback(FeedbackOptions(), "w", {values.size()});
-    feedback.writable_residual().back() = 3e38F;
+    feedback.writable_residual().values()[feedback.elements() - 1] = 3e38F;
     Bytes bytes(bytes_of(values).begin(), bytes_of(values).end());
     Gradient gradient{.bytes = bytes};
     gradient.squares = squared_norm(gradient);

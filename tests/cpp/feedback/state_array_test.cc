@@ -70,6 +70,24 @@ TEST(StateArray, IsCreatedOnceAndCopiedBetweenSizes) {
   }
 }
 
+TEST(StateArray, CombinesWithAnotherAndTakesAnEmptyOneForZeros) {
+  StateArray array(std::array{1.0F, -2.0F});
+  const StateArray other(std::array{8.0F, 16.0F});
+  array.combine(2, 0.5, other);
+  EXPECT_TRUE(std::ranges::equal(array.values(), std::array{6.0F, 4.0F}));
+  array.combine(0.5, 7, StateArray());
+  array.add(-1, other);
+  EXPECT_TRUE(std::ranges::equal(array.values(), std::array{-5.0F, -14.0F}));
+  EXPECT_EQ(array.estimated_squares(1), 25);
+  EXPECT_FALSE(array.is_zero());
+  array.scale(0);
+  EXPECT_TRUE(array.is_zero());
+  StateArray unused;
+  unused.add(1, other);
+  EXPECT_TRUE(unused.empty() && unused.is_zero());
+  EXPECT_EQ(unused.estimated_squares(2), 0);
+}
+
 TEST(StateArray, AnOrdinaryChildInheritsIt) {
   const StateArray array = ones_kept_from_children(kLargeArray);
   EXPECT_TRUE(holds_in_child([&] { return has_ones(array, kLargeArray); }));

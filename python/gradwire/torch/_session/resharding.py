@@ -1,6 +1,6 @@
 """Moves saved residuals and momenta to the ranks that hold their elements in another layout.
 
-src/training/inheritance.h says which these are, and merges them. This module carries them between
+src/methods/inheritance.h says which these are, and merges them. This module carries them between
 the ranks of a group, which all take part, one array of one parameter at a time.
 """
 
@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from gradwire._core import Inheritance, LossyArray, finish_inheriting, open_state
+from gradwire._core import Inheritance, LossyArray, inherit, open_state
 from gradwire.errors import ArgumentError, GradwireError
 from gradwire.torch import _compat
 from gradwire.torch._loop.reducer import LossyReducer
@@ -126,14 +126,14 @@ def _move(
         targets = [inventory.targets.get(name) for inventory in inventories]
         held = {shard: arrays.get((name, kind, shard)) for shard in shards.values()}
         received = _exchange(held, targets, kind, group)
-        if any(values.any() for _, _, values in received):
+        if any(values.any() for _, values in received):
             if not (array := owners[name].tensors.writable_array(name, kind)).size:
                 dropped.add(name)
                 continue
             array[:] = 0
-            for _, inheritance, values in received:
-                inheritance.add(values, array)
-            finish_inheriting(array, kind, received[0][0].replicas, owners[name].place[1])
+            own = targets[dist.get_rank(group)]
+            assert own is not None
+            inherit(owners[name].state, name, own.part, kind, received)
         elif not any(targets):
             dropped.add(name)
     if dropped:
@@ -210,7 +210,7 @@ def _exchange(
     targets: Sequence[_Shard | None],
     kind: LossyArray,
     group: dist.ProcessGroup | None,
-) -> list[tuple[_Part, Inheritance, np.ndarray]]:
+) -> list[tuple[_Part, np.ndarray]]:
     """Return what this rank inherits. sources: with an array if it is here. targets: by rank."""
     own = targets[dist.get_rank(group)]
     sent = [np.empty(0, np.float32)]
@@ -234,9 +234,7 @@ def _exchange(
     pieces = np.split(
         received.cpu().numpy(), np.cumsum([one.size for one in parts.values()], dtype=int)
     )
-    return [
-        (source.part, parts[source], piece) for source, piece in zip(parts, pieces, strict=False)
-    ]
+    return [(source.part, piece) for source, piece in zip(parts, pieces, strict=False)]
 
 
 def _shards(

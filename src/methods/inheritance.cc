@@ -1,11 +1,11 @@
-#include "training/inheritance.h"
+#include "methods/inheritance.h"
 
 #include <algorithm>
 #include <numeric>
 
 #include "base/fail.h"
 
-namespace gradwire::training {
+namespace gradwire::lossy {
 namespace {
 
 std::uint64_t product_of(const Shard::Shape& sizes) {
@@ -13,6 +13,14 @@ std::uint64_t product_of(const Shard::Shape& sizes) {
 }
 
 }  // namespace
+
+Shard Shard::whole(const Shape& shape, unsigned replica, unsigned replicas) {
+  return {.replica = replica,
+          .replicas = replicas,
+          .padded = shape,
+          .offsets = Shape(shape.size()),
+          .sizes = shape};
+}
 
 Shard Shard::rows(std::uint64_t first, std::uint64_t count) const {
   Shard slice = *this;
@@ -71,18 +79,63 @@ void Inheritance::cut(std::span<const float> array, std::span<float> part) const
   });
 }
 
-void Inheritance::add(std::span<const float> part, std::span<float> array) const {
+template <typename Sum>
+void Inheritance::add(std::span<const float> part, std::span<Sum> array) const {
   for_runs(target_, array.size(), part.size(), [&](auto start, auto first, auto length) {
-    for (std::size_t i = 0; i < length; ++i) array[start + i] += part[first + i];
+    for (std::size_t i = 0; i < length; ++i) array[start + i] += Sum{part[first + i]};
   });
 }
 
-void finish_inheriting(std::span<float> array, LossyArray kind, unsigned old_replicas,
-                       unsigned replicas) {
+void Heir::take_shared(const TensorCoder& old) {
+  coder_->copy_state(old);
+  for (const LossyArray kind :
+       {LossyArray::residual, LossyArray::momentum, LossyArray::mean_residual})
+    if (!coder_->state_array(kind).empty())
+      coder_->writable_state_array(kind) = feedback::StateArray();
+  has_shared_ = true;
+}
+
+void Heir::take(std::span<const Ancestor> old) {
+  for (const auto& [coder, source] : old) {
+    const bool is_alike = source.padded == shard_.padded && source.offsets == shard_.offsets;
+    if (!has_shared_ && is_alike && source.replica == shard_.replica % source.replicas)
+      take_shared(*coder);
+  }
+  for (const LossyArray kind : kAllArrays) {
+    if (has_shared_ && kind == LossyArray::mean_momentum) continue;
+    std::vector<double> sums;
+    for (const auto& [coder, source] : old) {
+      const Inheritance inheritance(source, shard_, kind);
+      if (inheritance.size() == 0 || coder->array(kind).empty()) continue;
+      std::vector<float> part(inheritance.size());
+      inheritance.cut(coder->array(kind), part);
+      if (old.size() == 1) {
+        take(source, kind, part);
+        continue;
+      }
+      const std::span<const float> own = coder_->writable_array(kind);
+      if (sums.empty()) sums.assign(own.begin(), own.end());
+      inheritance.add(part, std::span(sums));
+    }
+    if (sums.empty()) continue;
+    std::ranges::transform(sums, coder_->writable_array(kind).begin(),
+                           [](double sum) { return static_cast<float>(sum); });
+  }
+}
+
+void Heir::take(const Shard& source, LossyArray kind, std::span<const float> part) {
+  Inheritance(source, shard_, kind).add(part, coder_->writable_array(kind));
+}
+
+void Heir::finish(LossyArray kind) {
   // The other arrays belong to the mean.
-  if (kind != LossyArray::residual && kind != LossyArray::momentum) return;
-  const float factor = static_cast<float>(replicas) / static_cast<float>(old_replicas);
-  for (float& value : array) value *= factor;
+  if (std::ranges::count(kOwnArrays, kind) == 0 || coder_->state_array(kind).empty()) return;
+  coder_->writable_state_array(kind).scale(static_cast<float>(shard_.replicas) /
+                                           static_cast<float>(old_replicas_));
+}
+
+void Heir::finish() {
+  for (const LossyArray kind : kOwnArrays) finish(kind);
 }
 
 std::string afresh_warning(std::string_view saved_spec, std::string_view spec) {
@@ -95,4 +148,4 @@ std::string afresh_warning(std::string_view saved_spec, std::string_view spec) {
                    first_line(spec));
 }
 
-}  // namespace gradwire::training
+}  // namespace gradwire::lossy
