@@ -2,6 +2,7 @@
 #include <nanobind/stl/array.h>
 #include <nanobind/stl/function.h>
 #include <nanobind/stl/map.h>
+#include <nanobind/stl/tuple.h>
 #include <nanobind/stl/unique_ptr.h>
 
 #include "bindings.h"
@@ -66,12 +67,10 @@ void make_loop(Loop* place, LossyState& state,
   new (place) Loop(state, std::move(tensors), options, advice, earlier);
 }
 
-std::pair<training::Accumulating, bool> begin_pass(Loop& loop, training::Maximum maximum,
-                                                   std::optional<double> loss_scale,
-                                                   bool holds_shards, bool may_have_loaded,
-                                                   bool may_have_joined, bool has_joined,
-                                                   unsigned rank) {
-  training::Pass pass = loop.begin_pass({
+training::Pass begin_pass(Loop& loop, training::Maximum maximum, std::optional<double> loss_scale,
+                          bool holds_shards, bool may_have_loaded, bool may_have_joined,
+                          bool has_joined, unsigned rank) {
+  return loop.begin_pass({
       .maximum = std::move(maximum),
       .loss_scale = loss_scale,
       .holds_shards = holds_shards,
@@ -80,7 +79,6 @@ std::pair<training::Accumulating, bool> begin_pass(Loop& loop, training::Maximum
       .has_joined = has_joined,
       .rank = rank,
   });
-  return {std::move(pass.accumulating), pass.loss_scale.has_value()};
 }
 
 /// A collective, after which a rank that `has_missed` events has had them.
@@ -156,6 +154,52 @@ void bind_values(nb::module_& module) {
       .def("restore", &training::Settlement::restore);
 }
 
+using ElementFields = std::pair<std::string_view, OutputBytes>;
+using CarriedFields = std::vector<std::tuple<std::size_t, std::size_t, ElementFields>>;
+
+training::Elements elements_of(const ElementFields& fields) {
+  return {.dtype = parse_dtype(fields.first), .bytes = span_of(fields.second)};
+}
+
+std::vector<training::Carried> carried_of(const CarriedFields& fields) {
+  std::vector<training::Carried> carried;
+  for (const auto& [tensor, first, mean] : fields)
+    carried.push_back({.tensor = tensor,
+                       .first = first,
+                       .dtype = parse_dtype(mean.first),
+                       .bytes = span_of(mean.second)});
+  return carried;
+}
+
+void bind_pass(nb::module_& module) {
+  using training::Pass;
+  const nb::call_guard<nb::gil_scoped_release> computes;
+  nb::class_<Pass>(module, "Pass")
+      .def(nb::init<>())
+      .def_prop_ro("accumulating", &Pass::accumulating)
+      .def_prop_ro("loss_scale", &Pass::loss_scale)
+      .def_prop_ro("overflows", &Pass::overflows)
+      .def("note_overflow", &Pass::note_overflow)
+      .def("widens",
+           [](const Pass& pass, std::string_view dtype) {
+             return pass.coded_dtype(parse_dtype(dtype)) != parse_dtype(dtype);
+           })
+      .def(
+          "prepare",
+          [](Pass& pass, const ElementFields& bucket, const CarriedFields& carried,
+             const ElementFields& values) {
+            pass.prepare(elements_of(bucket), carried_of(carried), elements_of(values));
+          },
+          computes)
+      .def(
+          "restore",
+          [](Pass& pass, const ElementFields& means, const CarriedFields& carried,
+             const ElementFields& bucket) {
+            pass.restore(elements_of(means), carried_of(carried), elements_of(bucket));
+          },
+          computes);
+}
+
 void bind_loop(nb::module_& module) {
   const nb::call_guard<nb::gil_scoped_release> copies;  // These may copy the whole state.
   const training::CheapCopies cheap;
@@ -222,6 +266,7 @@ void bind_loop(nb::module_& module) {
 
 void bind_training(nb::module_& module) {
   bind_values(module);
+  bind_pass(module);
   bind_loop(module);
   module.def("compensated_sgd", &training::compensated_sgd, "momentum"_a, "dampening"_a, "delay"_a);
   module.def("compensated_adam", &training::compensated_adam, "beta1"_a, "beta2"_a, "steps"_a,

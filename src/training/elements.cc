@@ -2,10 +2,10 @@
 
 #include <algorithm>
 #include <array>
-#include <cfloat>
 #include <cmath>
 
 #include "base/numeric/magnitude.h"
+#include "base/simd/simd.h"
 #include "exchange/exact/addition.h"
 #include "feedback/gradient.h"
 #include "lossy/codec/elements.h"
@@ -28,10 +28,19 @@ void for_each_block_of(ByteSpan elements, DType dtype, const Visit& visit) {
   }
 }
 
-void put_block(std::span<const float> block, std::size_t at, DType dtype,
+/// Rounds as a cast does, which `from_floats` would not. Tells whether all results are finite.
+bool put_block(std::span<float> block, std::size_t at, DType dtype,
                std::span<std::uint8_t> elements) {
+  constexpr float kOverflowingF16 = 0x1.ffep15F;
+  constexpr float kOverflowingBf16 = 0x1.ffp127F;
+  float limit = INFINITY;
+  if (dtype != DType::f32) limit = dtype == DType::f16 ? kOverflowingF16 : kOverflowingBf16;
+  const bool is_finite = largest_magnitude_bits(block) < std::bit_cast<std::uint32_t>(limit);
+  for (float& value : block.first(is_finite ? 0 : block.size()))
+    if (std::fabs(value) >= limit) value *= INFINITY;
   const std::size_t width = element_size(dtype);
   lossy::from_floats(block, dtype, elements.subspan(at * width, block.size() * width));
+  return is_finite;
 }
 
 }  // namespace
@@ -53,11 +62,12 @@ std::vector<float> sample_of(ByteSpan elements, DType dtype, std::size_t stride)
   return sample;
 }
 
-void add_elements(ByteSpan terms, float sign, DType dtype, std::span<std::uint8_t> sums) {
-  const std::size_t width = element_size(dtype);
+void add_elements(ByteSpan terms, DType terms_dtype, float sign, std::span<std::uint8_t> sums,
+                  DType dtype) {
+  const std::size_t width = element_size(terms_dtype);
   Block own{};
   for_each_block_of(sums, dtype, [&](std::size_t at, std::span<float> block) {
-    lossy::to_floats(terms.subspan(at * width, block.size() * width), dtype,
+    lossy::to_floats(terms.subspan(at * width, block.size() * width), terms_dtype,
                      std::span(own).first(block.size()));
     for (std::size_t i = 0; i < block.size(); ++i) block[i] += sign * own[i];
     put_block(block, at, dtype, sums);
@@ -104,13 +114,12 @@ void convert_elements(ByteSpan from, DType from_dtype, std::span<std::uint8_t> t
 
 bool scale_elements(ByteSpan from, DType from_dtype, float factor, float divisor,
                     std::span<std::uint8_t> to, DType to_dtype) {
-  constexpr float kLargestHalf = 65504;
-  const auto limit = std::bit_cast<std::uint32_t>(to_dtype == DType::f16 ? kLargestHalf : FLT_MAX);
   bool is_finite = true;
   for_each_block_of(from, from_dtype, [&](std::size_t at, std::span<float> block) {
-    for (float& value : block) value = value * factor / divisor;
-    is_finite &= largest_magnitude_bits(block) <= limit;
-    put_block(block, at, to_dtype, to);
+    simd::dispatch([=] {
+      for (float& value : block) value = value * factor / divisor;
+    });
+    is_finite &= put_block(block, at, to_dtype, to);
   });
   return is_finite;
 }

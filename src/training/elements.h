@@ -11,8 +11,9 @@ namespace gradwire::training {
 double norm_of(ByteSpan elements, DType dtype);
 /// Returns every element whose index is a multiple of `stride`.
 std::vector<float> sample_of(ByteSpan elements, DType dtype, std::size_t stride);
-/// Adds the terms times `sign`, and rounds once.
-void add_elements(ByteSpan terms, float sign, DType dtype, std::span<std::uint8_t> sums);
+/// Adds the terms times `sign`, and rounds once. What is too large becomes infinite.
+void add_elements(ByteSpan terms, DType terms_dtype, float sign, std::span<std::uint8_t> sums,
+                  DType dtype);
 void fill_elements(float value, DType dtype, std::span<std::uint8_t> elements);
 /// Multiplies floats of any width. A factor of 1 touches nothing, and 0 also replaces NaNs.
 void weigh_elements(double factor, DType dtype, std::span<std::uint8_t> elements);

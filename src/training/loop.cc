@@ -206,21 +206,24 @@ Pass Loop::begin_pass(const PassStart& start) {
   if (start.may_have_loaded) align(start.maximum);
   read_steps();
   readings_.begin_pass();
-  Pass pass{.accumulating = {}, .loss_scale = start.loss_scale};
+  std::optional<double> loss_scale = start.loss_scale;
   const bool has_missed = has_followed_.exchange(start.has_joined) || start.has_joined;
   if (start.may_have_joined) {
     const Bytes theirs = share_journal(start.has_joined ? Bytes() : journal(start.loss_scale),
                                        has_missed, start.rank, start.maximum);
-    if (!theirs.empty()) pass.loss_scale = follow(theirs);
+    if (!theirs.empty()) loss_scale = follow(theirs);
   }
-  pass.accumulating = settle(start.maximum, start.holds_shards || start.may_have_joined,
-                             pass.loss_scale.has_value());
-  prepare(pass, start.maximum);
-  return pass;
+  Accumulating accumulating =
+      settle(start.maximum, start.holds_shards || start.may_have_joined, loss_scale.has_value());
+  prepare(accumulating, loss_scale, start.maximum);
+  // A rank that has joined follows the others' skipped steps, but its gradients have its own scale.
+  return {std::move(accumulating),
+          loss_scale ? std::optional(start.loss_scale.value_or(1)) : std::nullopt};
 }
 
 /// It is a collective after a spike.
-void Loop::prepare(const Pass& pass, const Maximum& maximum) {
+void Loop::prepare(const Accumulating& accumulating, std::optional<double> loss_scale,
+                   const Maximum& maximum) {
   Lock lock(mutex_);
   for (const auto& [t, own] : clipping_.take_cuts(unlocked(maximum, lock))) {
     cut(t, own);  // A rank whose shards were zero learns of it only now.
@@ -231,14 +234,14 @@ void Loop::prepare(const Pass& pass, const Maximum& maximum) {
   has_uncut_spike_ = has_noted_scale_ = false;
   Flags accumulates(records_.size());
   bool has_open_step = false;
-  for (const auto& [t, has_overflowed] : pass.accumulating) {
+  for (const auto& [t, has_overflowed] : accumulating) {
     accumulates.at(t) = records_[t].accumulates = true;
     records_[t].had_overflow = has_overflowed;
     has_open_step |= records_[t].is_held;
   }
   if (!has_open_step) follow_scale(scale_changes_.take_agreed());
-  may_overflow_ = pass.loss_scale.has_value();
-  loss_scale_ = pass.loss_scale.value_or(0);
+  may_overflow_ = loss_scale.has_value();
+  loss_scale_ = loss_scale.value_or(0);
   scale_changes_.note_announced(loss_scale_);
   clipping_.begin_pass(accumulates);
   spikes_.begin_pass(accumulates);

@@ -44,6 +44,7 @@
 #include "training/backup.h"
 #include "training/journal.h"
 #include "training/outcome.h"
+#include "training/pass.h"
 #include "training/scale_changes.h"
 #include "training/settlement.h"
 #include "training/stalls.h"
@@ -72,9 +73,6 @@ enum class Fact : std::uint8_t {
   no_momentum,  ///< The method must apply none.
 };
 
-/// The tensors that accumulate, and for each whether an earlier pass of the step has overflowed.
-using Accumulating = std::map<std::size_t, bool>;
-
 // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
 struct LoopOptions {
   bool has_state = true;  ///< The method has residuals.
@@ -91,11 +89,6 @@ struct PassStart {
   bool may_have_joined = false;
   bool has_joined = false;  ///< This rank is one of them.
   unsigned rank = 0;
-};
-
-struct Pass {
-  Accumulating accumulating;
-  std::optional<double> loss_scale;  ///< On a rank that has joined, it is an active rank's.
 };
 
 struct PassEnd {
@@ -234,7 +227,8 @@ class Loop {
   void record(Journal::Event event);
   void align(const Maximum& maximum);
   Accumulating settle(const Maximum& maximum, bool views_differ, bool is_scaled);
-  void prepare(const Pass& pass, const Maximum& maximum);
+  void prepare(const Accumulating& accumulating, std::optional<double> loss_scale,
+               const Maximum& maximum);
   Use judged(std::size_t t, Use use, bool may_take_back) const;
   bool takes_back(std::size_t t, Use use) const;
   bool includes_cleared(Inclusion inclusion) const;

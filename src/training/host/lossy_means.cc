@@ -93,27 +93,33 @@ void LossyMeans::set_dtype(std::size_t index, DType dtype) {
 // --- a step ------------------------------------------------------------------------------------
 
 void LossyMeans::begin_step(std::optional<double> loss_scale) {
-  loss_scale_ = loss_scale;
-  overflows_ = has_passed_nan_ = false;
-  observer_.begin_pass(loss_scale);
+  has_passed_nan_ = false;
+  pass_ = observer_.begin_pass(loss_scale);
 }
 
-std::span<std::uint8_t> LossyMeans::values_of(std::size_t index, std::span<std::uint8_t> buffer) {
+Elements LossyMeans::values_of(std::size_t index, std::span<std::uint8_t> buffer) {
   const Bucket& bucket = layout_->buckets()[index];
   Coded& coded = buckets_.at(index);
-  if (coded.dtype == bucket.dtype) return bucket.part_of(buffer);
+  if (coded.dtype == bucket.dtype) return {.dtype = coded.dtype, .bytes = bucket.part_of(buffer)};
   coded.widened.resize(bucket.bytes / element_size(bucket.dtype) * sizeof(float));
-  return coded.widened;
+  return {.dtype = coded.dtype, .bytes = coded.widened};
 }
 
-void LossyMeans::check_finite(std::size_t parameter, ByteSpan gradient) const {
+double LossyMeans::norm_in(Elements values, const Bucket& bucket, std::size_t parameter) const {
+  const std::size_t widening = element_size(values.dtype) / element_size(bucket.dtype);
+  const std::size_t offset = layout_->offset(parameter) - bucket.offset;
+  return norm_of(values.bytes.subspan(widening * offset, widening * layout_->bytes_of(parameter)),
+                 values.dtype);
+}
+
+void LossyMeans::check_finite(const Bucket& bucket, std::size_t parameter, Elements values) const {
   const ParameterInfo& info = layout_->parameters()[parameter];
   const lossy::LossyMethod& method = exchange::LossyParameters::of(state_).methods.of(info.name);
   const lossy::Pipeline& pipeline = method.pipeline();
   const bool is_sent_as_it_is =
       method.is_exempt(info.shape) || pipeline.is_dense_step(state_.step());
   if (!is_sent_as_it_is || pipeline.non_finite == lossy::NonFinite::pass) return;
-  if (!std::isfinite(norm_of(gradient, info.dtype)))
+  if (!std::isfinite(norm_in(values, bucket, parameter)))
     fail(ErrorKind::invalid_argument, "{}: the gradient is not finite", info.name);
 }
 
@@ -121,61 +127,41 @@ std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<st
                                                  std::span<const std::uint8_t> is_used,
                                                  const Weighting& weighting) {
   const Bucket& bucket = layout_->buckets()[index];
-  const bool is_widened = bucket.dtype == DType::f16 && (loss_scale_ || !weighting.is_even);
-  set_dtype(index, is_widened ? DType::f32 : bucket.dtype);
-  Coded& coded = buckets_.at(index);
+  set_dtype(index, pass_.coded_dtype(bucket.dtype, !weighting.is_even));
+  const Elements values = values_of(index, buffer);
+  pass_.prepare({.dtype = bucket.dtype, .bytes = bucket.part_of(buffer)}, observer_.carried(bucket),
+                values, weighting.factor);
+  const Numbers& tensors = buckets_.at(index).tensors;
   Numbers idle;  // It may turn out that no rank has used them.
-  for (const std::size_t t : coded.tensors) {
-    const std::size_t p = parameters_[t];
-    observer_.remove_carried(t, layout_->part_of(buffer, p));
-    if (weighting.factor == 0) std::ranges::fill(layout_->part_of(buffer, p), 0);
-    if (!loss_scale_) check_finite(p, layout_->part_of(buffer, p));
-    if (is_used[p] == 0) idle.push_back(t);
+  for (const std::size_t t : tensors) {
+    if (!pass_.loss_scale()) check_finite(bucket, parameters_[t], values);
+    if (is_used[parameters_[t]] == 0) idle.push_back(t);
   }
-  const std::span<std::uint8_t> values = values_of(index, buffer);
-  const bool is_finite =
-      (!loss_scale_ && !is_widened && weighting.factor == 1) ||
-      scale_elements(bucket.part_of(buffer), bucket.dtype, static_cast<float>(weighting.factor),
-                     static_cast<float>(loss_scale_.value_or(1)), values, coded.dtype);
-  if (loss_scale_ && !is_finite) {
-    overflows_ = true;
-    std::ranges::fill(values, 0);
-  }
-  loop_.begin_bucket(coded.tensors, idle);
-  return values;
+  loop_.begin_bucket(tensors, idle);
+  return values.bytes;
 }
 
 std::uint32_t LossyMeans::findings() const {
   const Vote own = loop_.vote(/*compares_runs=*/false);
-  return (own[kSpikeVote] == kIncomingSpike ? kSpikeFlag : 0) | (overflows_ ? kOverflowFlag : 0) |
-         (own[kConfirmingVote] != 0 ? kScaleFlag : 0);
+  return (own[kSpikeVote] == kIncomingSpike ? kSpikeFlag : 0) |
+         (pass_.overflows() ? kOverflowFlag : 0) | (own[kConfirmingVote] != 0 ? kScaleFlag : 0);
 }
 
 void LossyMeans::end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor) {
   const Bucket& bucket = layout_->buckets()[index];
   Coded& coded = buckets_.at(index);
-  const std::span<std::uint8_t> values = values_of(index, buffer);
+  const Elements means = values_of(index, buffer);
   // Residuals of other steps must not be multiplied.
-  if (!has_state_) weigh_elements(factor, coded.dtype, values);
+  if (!has_state_) weigh_elements(factor, means.dtype, means.bytes);
   // The bucket's own norms are rounded differently on the ranks that have coded a tensor.
-  const std::size_t widening = element_size(coded.dtype) / element_size(bucket.dtype);
   Norms norms;
-  for (const std::size_t t : has_state_ ? coded.tensors : Numbers()) {
-    const std::size_t p = parameters_[t];
-    const ByteSpan mean = values.subspan(widening * (layout_->offset(p) - bucket.offset),
-                                         widening * layout_->bytes_of(p));
-    has_passed_nan_ |= !std::isfinite(norms.emplace_back(t, norm_of(mean, coded.dtype)).second);
-  }
+  for (const std::size_t t : has_state_ ? coded.tensors : Numbers())
+    has_passed_nan_ |=
+        !std::isfinite(norms.emplace_back(t, norm_in(means, bucket, parameters_[t])).second);
   loop_.end_bucket(coded.tensors, norms, bucket.dtype);
-  if (loss_scale_) {
-    overflows_ |= !scale_elements(values, coded.dtype, static_cast<float>(*loss_scale_), 1,
-                                  bucket.part_of(buffer), bucket.dtype);
-  } else if (coded.dtype != bucket.dtype) {
-    convert_elements(values, coded.dtype, bucket.part_of(buffer), bucket.dtype);
-  }
+  pass_.restore(means, observer_.carried(bucket),
+                {.dtype = bucket.dtype, .bytes = bucket.part_of(buffer)});
   coded.widened = Bytes();
-  for (const std::size_t t : coded.tensors)
-    observer_.add_carried(t, layout_->part_of(buffer, parameters_[t]));
 }
 
 std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vector<bool>& is_used,
@@ -188,16 +174,16 @@ std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vecto
     fail_step(vote);
     return Error(ErrorKind::invalid_argument, refusal);
   }
-  overflows_ |= (findings & kOverflowFlag) != 0;
-  PassEnd end{.vote = std::move(vote), .overflows = overflows_};
-  for (std::size_t t = 0; t < parameters_.size() && !overflows_; ++t)
+  if ((findings & kOverflowFlag) != 0) pass_.note_overflow();
+  PassEnd end{.vote = std::move(vote), .overflows = pass_.overflows()};
+  for (std::size_t t = 0; t < parameters_.size() && !end.overflows; ++t)
     if (!is_used[parameters_[t]]) end.unused.push_back(t);
   loop_.end_pass(end);
   for (const auto& [index, coded] : buckets_) {
     const Bucket& bucket = layout_->buckets()[index];
-    if (overflows_) fill_elements(NAN, bucket.dtype, bucket.part_of(buffer));
+    if (end.overflows) fill_elements(NAN, bucket.dtype, bucket.part_of(buffer));
   }
-  observer_.end_pass(buffer, loss_scale_.value_or(1));
+  observer_.end_pass(buffer, pass_.loss_scale().value_or(1));
   return std::nullopt;
 }
 

@@ -55,9 +55,9 @@ class LossyMeans {
   /// Ends a failed step, and takes it back.
   void fail_step(const Vote& vote = {});
   /// Tells whether the last step's means are NaN, because a scaled gradient was not finite.
-  bool has_overflowed() const noexcept { return overflows_; }
+  bool has_overflowed() const noexcept { return pass_.overflows(); }
   /// Tells whether the last means are finite. A loop skips the others without asking for settings.
-  bool has_finite_means() const noexcept { return !overflows_ && !has_passed_nan_; }
+  bool has_finite_means() const noexcept { return !pass_.overflows() && !has_passed_nan_; }
 
   // These compare states that have been loaded.
   /// Returns what all ranks must share.
@@ -72,15 +72,15 @@ class LossyMeans {
     LocalGroup group;
     std::optional<LossyBucket> bucket;
     DType dtype = DType::f32;  ///< The method sees the values in this.
-    /// During its exchange, this has an f16 bucket in f32, where its values neither underflow
-    /// without the loss scale nor overflow with their weight.
-    Bytes widened;
+    Bytes widened;  ///< It has them during the exchange, unless that is the bucket's own dtype.
   };
 
   /// Makes the bucket anew if its dtype changes.
   void set_dtype(std::size_t index, DType dtype);
-  void check_finite(std::size_t parameter, ByteSpan gradient) const;
-  std::span<std::uint8_t> values_of(std::size_t index, std::span<std::uint8_t> buffer);
+  void check_finite(const Bucket& bucket, std::size_t parameter, Elements values) const;
+  Elements values_of(std::size_t index, std::span<std::uint8_t> buffer);
+  /// Takes the result of `values_of` for the parameter's bucket.
+  double norm_in(Elements values, const Bucket& bucket, std::size_t parameter) const;
 
   const Layout* layout_;
   LocalGroup group_;
@@ -91,8 +91,7 @@ class LossyMeans {
   Observer observer_;
   bool has_state_;
   // These describe the current step.
-  std::optional<double> loss_scale_;
-  bool overflows_ = false;
+  Pass pass_;
   bool has_passed_nan_ = false;
 };
 

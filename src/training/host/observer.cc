@@ -169,27 +169,25 @@ void Observer::assume_step() {
   loop_->after_step();
 }
 
-void Observer::begin_pass(std::optional<double> loss_scale) {
+Pass Observer::begin_pass(std::optional<double> loss_scale) {
   // All ranks have the same means, and their loops do the same with them.
   const auto without_communication = [](std::vector<std::int64_t> own) { return own; };
-  accumulating_ =
-      loop_->begin_pass({.maximum = without_communication, .loss_scale = loss_scale}).accumulating;
-  std::erase_if(carried_, [this](const auto& own) { return !accumulating_.contains(own.first); });
+  Pass pass = loop_->begin_pass({.maximum = without_communication, .loss_scale = loss_scale});
+  std::erase_if(carried_,
+                [&](const auto& own) { return !pass.accumulating().contains(own.first); });
+  return pass;
 }
 
-void Observer::remove_carried(std::size_t t, std::span<std::uint8_t> gradient) const {
-  const auto found = carried_.find(t);
-  if (found == carried_.end()) return;
-  if (const bool has_overflowed = accumulating_.at(t); has_overflowed) {
-    std::ranges::fill(gradient, 0);
-  } else {
-    add_elements(found->second, -1, info_of(t).dtype, gradient);
+std::vector<Carried> Observer::carried(const Bucket& bucket) const {
+  std::vector<Carried> means;
+  for (const std::size_t p : bucket.parameters) {
+    const auto found = carried_.find(tensors_[p].value_or(SIZE_MAX));
+    if (found == carried_.end()) continue;
+    const std::size_t first = (layout_->offset(p) - bucket.offset) / element_size(bucket.dtype);
+    means.push_back(
+        {.tensor = found->first, .first = first, .dtype = bucket.dtype, .bytes = found->second});
   }
-}
-
-void Observer::add_carried(std::size_t t, std::span<std::uint8_t> mean) const {
-  if (const auto found = carried_.find(t); found != carried_.end())
-    add_elements(found->second, 1, info_of(t).dtype, mean);
+  return means;
 }
 
 void Observer::end_pass(std::span<std::uint8_t> buffer, double loss_scale) {

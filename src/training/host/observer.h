@@ -30,10 +30,9 @@ class Observer {
   /// A loop that is not watched has applied all that it has not discarded.
   void assume_step();
   /// Acts on what the loop has done since the last pass, and begins the next one.
-  void begin_pass(std::optional<double> loss_scale);
-  /// Subtracts the means of earlier micro-batches from a tensor's gradient, or adds them again.
-  void remove_carried(std::size_t t, std::span<std::uint8_t> gradient) const;
-  void add_carried(std::size_t t, std::span<std::uint8_t> mean) const;
+  Pass begin_pass(std::optional<double> loss_scale);
+  /// Returns the means of earlier micro-batches that a bucket's gradients include.
+  std::vector<Carried> carried(const Bucket& bucket) const;
   /// Takes the buffer of a successful pass.
   void end_pass(std::span<std::uint8_t> buffer, double loss_scale);
   /// Call it in place of that after a failed pass.
@@ -54,7 +53,6 @@ class Observer {
   bool is_watching_ = false;
   bool has_looked_ = false;  ///< The loop's gradients have been seen since the last pass.
   std::map<std::size_t, Bytes> carried_;
-  Accumulating accumulating_;
   Flags is_pending_;
 };
 

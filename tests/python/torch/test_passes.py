@@ -53,7 +53,7 @@ class Driver:
         """Begin a pass, which settles the one before it. Return the parameters that accumulate."""
         self.passes.before_pass(self.parameters)
         self.loss_scale = 1.0 if overflows else self.loss_scale
-        accumulating, _ = self.core.begin_pass(maximum, self.loss_scale)
+        accumulating = self.core.begin_pass(maximum, self.loss_scale).accumulating
         self.passes.log_warnings()
         return {NAMES[t]: has_overflowed for t, has_overflowed in accumulating.items()}
 

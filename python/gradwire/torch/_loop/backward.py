@@ -1,22 +1,21 @@
 """``BackwardPass``: takes one pass's buckets through a lossy method, and settles its state.
 
-Error feedback assumes that each gradient is compressed once and each mean is applied. Loops break
-both. Without ``no_sync`` a bucket still contains the means of earlier micro-batches: they are
-subtracted before the exchange and added after it. A GradScaler skips steps, DDP drops the
-means of parameters that no rank used, and loops discard passes: there the state
-is rolled back.
+``src/training/pass.h`` prepares each bucket, and ``loop.h`` decides what the pass leaves behind. A
+GradScaler skips steps, DDP drops the means of parameters that no rank used, and loops discard
+passes: there the state is rolled back.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 import numpy as np
 import torch
 
 from gradwire import _core
+from gradwire.dtypes import parse_dtype
 from gradwire.errors import ArgumentError
 from gradwire.torch import _compat
 from gradwire.torch._layout import ALL_REDUCE, Layout
@@ -26,6 +25,8 @@ from gradwire.torch._lossy import shared_state
 from gradwire.torch._lossy.bucketing import PendingMean, Start
 from gradwire.torch._lossy.facts import fingerprint
 
+_Elements = tuple[str, np.ndarray]  #: a dtype and bytes
+
 
 class BackwardPass:
     """It belongs to the communication thread. A step without lossy buckets skips ``begin``."""
@@ -34,10 +35,7 @@ class BackwardPass:
         """maximum: a collective."""
         self._lossy, self._means, self._maximum = lossy, lossy.means, maximum
         self._passes, self._loop = lossy.passes, lossy.passes.loop
-        self.overflows = False  #: This holds for this rank at first, and for all after the vote.
-        self._may_overflow = False  # Non-finite gradients skip the step instead of failing it.
-        # This tells for each parameter that accumulates whether an earlier micro-batch overflowed.
-        self._accumulating: dict[str, bool] = {}
+        self._pass = _core.Pass()
         self._agreement = ""
         self._vote: list[int] = []  # This is the core's, of all ranks.
         self._names: list[str] = []
@@ -56,7 +54,7 @@ class BackwardPass:
             self._means.warn(shared_state.REPAIRED)
         may_have_joined = _compat.may_have_joined_ranks(lossy.model and lossy.model())
         lossy.has_followed = may_have_joined and not watch.used
-        numbered, self._may_overflow = self._loop.begin_pass(
+        self._pass = self._loop.begin_pass(
             self._maximum,
             lossy.scale.divisor,
             holds_shards=lossy.holds_shards,
@@ -65,25 +63,32 @@ class BackwardPass:
             has_joined=lossy.has_followed,
             rank=self._means.rank,
         )
-        self._accumulating = {self._passes.names[t]: own for t, own in numbered.items()}
-        watch.carried = {n: c for n, c in watch.carried.items() if n in self._accumulating}
+        accumulating = {self._passes.names[t] for t in self._pass.accumulating}
+        watch.carried = {n: c for n, c in watch.carried.items() if n in accumulating}
         if not may_have_joined:
             carried = {} if self._means.may_drift else watch.carried
             seen = sorted((name, gradient.extremes) for name, gradient in carried.items())
-            self._agreement = repr((self._may_overflow, sorted(self._accumulating), seen))
+            self._agreement = repr((self._may_overflow, sorted(accumulating), seen))
         self._means.begin_step()
+
+    @property
+    def overflows(self) -> bool:
+        """This holds for this rank at first, and for all after the vote."""
+        return self._pass.overflows
+
+    def note_overflow(self, overflows: bool) -> None:
+        if overflows:
+            self._pass.note_overflow()
 
     # --- its buckets ------------------------------------------------------------------------------
 
     def reduce(self, bucket: PendingMean, start: Start) -> None:
         """Replace a bucket's values on the host by their lossy mean, and then call its ``done``."""
         layout = self._begin_bucket(bucket.layout)
-        for name, part, carried in self._carried(layout, bucket.buffer):
-            part.zero_() if self._accumulating.get(name) else part.sub_(carried)
-        buffer = bucket.buffer.to(getattr(torch, layout.dtype))
-        if self._may_overflow and not _is_finite(buffer.div_(self._loss_scale)):
-            self.overflows = True
-            buffer.zero_()
+        buffer = bucket.buffer
+        if layout.dtype != bucket.layout.dtype:
+            buffer = torch.empty_like(buffer, dtype=torch.float32)
+        self._pass.prepare(_elements(bucket.buffer), self._carried(layout), _elements(buffer))
         reduced = partial(self._reduced, bucket, buffer)
         self._lossy.bucketing.add(PendingMean(layout, buffer, reduced), start)
 
@@ -93,21 +98,17 @@ class BackwardPass:
         return self._begin_bucket(layout)
 
     def add(self, layout: Layout, dtype: torch.dtype, chunk: np.ndarray) -> None:
-        loss_scale = self._loss_scale if self._may_overflow else None
-        self.overflows |= not self._means.buckets.add(layout, dtype, chunk, loss_scale)
+        self.note_overflow(not self._means.buckets.add(layout, dtype, chunk, self._pass.loss_scale))
 
     def widens(self, layout: Layout) -> bool:
         """Tell whether a bucket becomes float32, because its unscaled values would underflow."""
-        return self._may_overflow and layout.dtype == "float16"
+        return self._pass.widens(parse_dtype(layout.dtype))
 
     def rescale(self, means: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         """Return means times the loss scale, in the gradients' dtype and in the same memory."""
-        if self._may_overflow:
-            means.mul_(self._loss_scale)
-        if means.dtype != dtype:
-            means = means.view(dtype)[: len(means)].copy_(means.to(dtype))
-            self.overflows |= not _is_finite(means)
-        return means
+        scaled = means.view(dtype)[: len(means)]
+        self._pass.restore(_elements(means), [], _elements(scaled))
+        return scaled
 
     def end_bucket(self, bucket: PendingMean) -> None:
         """Call it when the buffer holds the mean."""
@@ -132,8 +133,8 @@ class BackwardPass:
         )
 
     @property
-    def _loss_scale(self) -> float:
-        return self._lossy.scale.divisor or 1.0
+    def _may_overflow(self) -> bool:
+        return self._pass.loss_scale is not None
 
     def _begin_bucket(self, layout: Layout) -> Layout:
         if self.widens(layout):
@@ -145,15 +146,14 @@ class BackwardPass:
         self._loop.begin_bucket(numbers_of(layout.names), numbers_of(idle))
         return layout
 
-    def _carried(
-        self, layout: Layout, buffer: torch.Tensor
-    ) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
-        """Yield each tensor of a bucket that holds earlier micro-batches' means, and those."""
-        if self._lossy.is_ddp and (carried := self._lossy.watch.carried):
-            own = self._means.tensors.own_elements(layout)
-            for name, part in self._means.tensors.parts(layout, buffer).items():
-                if name in carried:
-                    yield name, part, carried[name].values[own[name]]
+    def _carried(self, layout: Layout) -> list[tuple[int, int, _Elements]]:
+        """Return the number, the first element and the earlier mean of each tensor with one."""
+        carried, found, first = self._lossy.watch.carried, [], 0
+        for name, own in self._means.tensors.own_elements(layout).items() if carried else ():
+            if name in carried:
+                found.append((self._passes.numbers[name], first, _elements(carried[name].values[own])))
+            first += own.stop - own.start
+        return found
 
     def _reduced(self, bucket: PendingMean, mean: torch.Tensor) -> None:
         layout = bucket.layout
@@ -163,10 +163,7 @@ class BackwardPass:
             index, count = self._means.place if layout.is_split else among_ranks
             mean = mean.view(count, -1)[index]
             buffer = buffer.view(count, -1)[index]
-        if (scaled := self.rescale(mean, buffer.dtype)).data_ptr() != buffer.data_ptr():
-            buffer.copy_(scaled)
-        for _, part, carried in self._carried(layout, buffer):
-            part.add_(carried)
+        self._pass.restore(_elements(mean), self._carried(layout), _elements(buffer))
         self.end_bucket(bucket)
 
     # --- its end ----------------------------------------------------------------------------------
@@ -191,7 +188,7 @@ class BackwardPass:
         """Returns an error, on all ranks, if they did not run the same loop."""
         joined = EndVote.of(numbers)
         self._vote, refusal = joined.core, _core.refusal_of(joined.core)
-        self.overflows = joined.overflows
+        self.note_overflow(joined.overflows)
         if joined.has_used_all:
             self._idle.clear()
         if joined.loop != -joined.negated_loop:
@@ -253,12 +250,10 @@ class BackwardPass:
 
     def _leave_unchanged(self, unused: set[str], layout: Layout, buffer: torch.Tensor) -> None:
         """With ``gradient_as_bucket_view`` the loop sees even the means that DDP drops."""
+        carried, own = self._lossy.watch.carried, self._means.tensors.own_elements(layout)
         for name, part in self._means.tensors.parts(layout, buffer).items():
             if name in unused:
-                part.zero_()
-        for name, part, carried in self._carried(layout, buffer):
-            if name in unused:
-                part.copy_(carried)
+                part.copy_(carried[name].values[own[name]]) if name in carried else part.zero_()
 
 
 def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:
@@ -268,6 +263,5 @@ def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:
             _compat.values_of(gradient).fill_(math.nan)
 
 
-def _is_finite(buffer: torch.Tensor) -> bool:
-    # The sum is fast, but may overflow although no element does.
-    return math.isfinite(buffer.sum()) or bool(buffer.isfinite().all())
+def _elements(values: torch.Tensor) -> _Elements:
+    return parse_dtype(values.dtype), values.view(torch.uint8).numpy()

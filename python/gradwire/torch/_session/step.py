@@ -111,7 +111,7 @@ class Step:
         numbers, status = tuner.numbers(), 0
         backward = None if lossy is None else self.lossy_pass()
         if backward is not None:
-            backward.overflows |= end.overflows_elsewhere
+            backward.note_overflow(end.overflows_elsewhere)
             backward.flush()
         if has_exchanged or numbers:
             self._engine.drain()
