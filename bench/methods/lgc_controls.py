@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import numpy as np
+import torch
 from gradwire import _core
 from gradwire.torch._compare.averaging import Traffic
 from gradwire.torch._compare.gradients import Bucket
+from gradwire.torch._compare.logical_ranks import LogicalRank
 from gradwire.torch._compare.lossy import Lossy
 from gradwire.torch._compare.training import Replica
 from gradwire.torch._config.spec import parse_spec
+from gradwire.torch._extension import Extension
 
 # These describe the stored form of a network (docs/spec/exchange-protocol.md, section 9.4).
 _HALVINGS_OFFSET = 5
@@ -48,6 +51,19 @@ CONTROLS: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
+class _GivenNetwork(Extension):
+    def __init__(self, state: _core.LossyState, rank: LogicalRank, network: bytes) -> None:
+        self._state, self._rank, self._network = state, rank, network
+
+    def end_step(
+        self, parameters: Mapping[str, torch.Tensor], *, applied: bool, is_active: bool
+    ) -> int:
+        if self._state.wants_network:
+            self._rank.broadcast(torch.frombuffer(bytearray(self._network), dtype=torch.uint8))
+            self._state.set_network(self._network)
+        return 0
+
+
 class LgcControl(Lossy):
     """It gives the ranks the control's network in the step where they would get the trained one.
 
@@ -56,13 +72,12 @@ class LgcControl(Lossy):
 
     def __init__(self, replica: Replica, ranks: int, spec: str, control: str) -> None:
         super().__init__(parse_spec(spec), ranks, [replica], set())
-        self._control = CONTROLS[control](super()._network())
+        network = CONTROLS[control](_core.lgc_trained_network(self.states[0]))
+        for reducer, rank in zip(self.reducers, self._ranks.members, strict=True):
+            reducer.means.extension = _GivenNetwork(reducer.means.state, rank, network)
 
     def _average(self, bucket: Bucket) -> Traffic:
         traffic = super()._average(bucket)
         if not self.states[0].network:  # This skips the training, whose result would be unused.
             _core.lgc_load_training(self.states[0], np.empty(0, np.uint8))
         return traffic
-
-    def _network(self) -> bytes:
-        return self._control

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import xxhash
 from cli_testing import (
     SAMPLES,
     bf16_bytes,
@@ -337,5 +336,3 @@ def test_methods_and_help_and_version_are_printed() -> None:
     commands = ["compress", "decompress", "verify", "info", "bench", "methods"]
     for command in commands:
         assert b"Exit codes" in run(command, "--help").stdout
-
-

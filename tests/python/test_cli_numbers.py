@@ -30,9 +30,7 @@ def test_pruning_keeps_a_padded_number_of_versions(tmp_path: Path) -> None:
     run("checkout", store, 1, "-c", code=1)
 
 
-@pytest.mark.parametrize(
-    "words", ["compress --level", "verify -T", "bench --runs"]
-)
+@pytest.mark.parametrize("words", ["compress --level", "verify -T", "bench --runs"])
 def test_a_range_applies_to_the_decimal_number(words: str) -> None:
     assert re.search(rb"\b10001\b", run(*words.split(), "010001", "-", code=1).stderr)
 

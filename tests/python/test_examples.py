@@ -103,7 +103,9 @@ def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
         {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
         for folder in (prefix / "include/gradwire", ROOT / "include/gradwire")
     )
-    with_mpi = {name for name in public if name.startswith(("mpi", "averager", "detail", "libtorch"))}
+    with_mpi = {
+        name for name in public if name.startswith(("mpi", "averager", "detail", "libtorch"))
+    }
     left_out = set() if has_mpi(prefix) else with_mpi
     assert installed == public - left_out
 

@@ -57,7 +57,7 @@ def check_errors(rank, world):
     for layout in LAYOUTS:
         for bits, operation in [(4, "reduce_scatter"), (8, "reduce_scatter"), (4, "all_reduce")]:
             nodes = Nodes(layout, rank)
-            blockwise = Blockwise(bits, dist.group.WORLD, nodes)
+            blockwise = Blockwise(bits, rank, nodes, dist.all_to_all_single)
             count = repeats if layout == [0, 0, 1, 1] else 1
             results = [reduced(blockwise, operation, values[rank], step) for step in range(count)]
             errors = torch.stack(results) - values.sum(0)
@@ -73,7 +73,7 @@ def check_identical_results(rank, world):
     parts = dict(zip(names, inputs(world, sum(sizes))[rank].split(sizes), strict=True))
     found = []
     for layout in LAYOUTS:
-        blockwise = Blockwise(4, dist.group.WORLD, Nodes(layout, rank))
+        blockwise = Blockwise(4, rank, Nodes(layout, rank), dist.all_to_all_single)
 
         def bucket(names, blockwise=blockwise):
             sizes = [len(parts[name]) for name in names]
@@ -87,7 +87,7 @@ def check_identical_results(rank, world):
 
 
 def check_shapes(rank, world):
-    blockwise = Blockwise(8, dist.group.WORLD, Nodes(LAYOUTS[3], rank))
+    blockwise = Blockwise(8, rank, Nodes(LAYOUTS[3], rank), dist.all_to_all_single)
     for operation in ("reduce_scatter", "all_reduce"):
         for size, dtype in [(1, torch.float32), (129, torch.bfloat16), (300, torch.float16)]:
             values = inputs(world, world * size).to(dtype)
@@ -107,8 +107,7 @@ def check_shapes(rank, world):
     assert not result[:, 5:].any()
 
     for call, message in [
-        (lambda: Blockwise(5, dist.group.WORLD, Nodes(LAYOUTS[0], rank)), "4 or 8"),
-        (lambda: Blockwise(4, dist.group.WORLD, Nodes([0], 0)), "a group of 4"),
+        (lambda: Blockwise(5, rank, Nodes(LAYOUTS[0], rank), dist.all_to_all_single), "4 or 8"),
         (lambda: reduced(blockwise, "all_reduce", torch.ones(3).long()), "float tensor"),
         (lambda: reduced(blockwise, "all_reduce", torch.ones(3), sizes=[2]), "add up to 2"),
         (lambda: blockwise.reduce_scatter(values, values, seed=(), average=True), "4 shards"),
@@ -119,7 +118,7 @@ def check_shapes(rank, world):
 
 def check_special_values(rank, world):
     for layout in LAYOUTS:
-        blockwise = Blockwise(4, dist.group.WORLD, Nodes(layout, rank))
+        blockwise = Blockwise(4, rank, Nodes(layout, rank), dist.all_to_all_single)
         for operation in ("reduce_scatter", "all_reduce"):
             for special in ("nan", "-inf"):
                 values = torch.ones(1024)
@@ -132,14 +131,12 @@ def check_special_values(rank, world):
 
 def check_bytes(rank, world):
     nodes, shard = Nodes([0, 0, 1, 1], rank), torch.empty(10_000)
-    blockwise, moved = Blockwise(4, dist.group.WORLD, nodes), []
-    all_to_all = dist.all_to_all_single
+    blockwise, moved = Blockwise(4, rank, nodes, lambda *move: counted(*move)), []
 
-    def counted(output, source, receives, sends, group):
+    def counted(output, source, receives, sends):
         moved.extend((peer, part.nbytes) for peer, part in enumerate(source.split(sends)))
-        all_to_all(output, source, receives, sends, group)
+        dist.all_to_all_single(output, source, receives, sends)
 
-    dist.all_to_all_single = counted
     source = torch.ones(world * len(shard))
     for phases, call in [
         (1, lambda: blockwise.reduce_scatter(shard, source, seed=(0,), average=True)),

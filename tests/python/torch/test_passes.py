@@ -1,11 +1,9 @@
 """The core follows its two tables. One thread drives it here, without DDP or a process group."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 from gradwire import _core
-from gradwire.torch._comm.nodes import Nodes
+from gradwire.torch._compare.logical_ranks import LogicalRanks
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Arguments, check_arguments
 from gradwire.torch._loop import passes as passes_module
@@ -33,7 +31,7 @@ class Driver:
 
     def __init__(self, spec=TOPK, *, held=NAMES, replicated=(), steps=3):
         self.parameters = {name: torch.nn.Parameter(torch.zeros(SHAPE)) for name in NAMES}
-        peers = SimpleNamespace(rank=0, world=1, nodes=Nodes([0], 0))
+        peers = LogicalRanks([0]).members[0]
         options = check_arguments(Arguments(spec, threads=1))
         names = Names.from_mapping(self.parameters)
         self.warnings = set()

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
-import torch.distributed as dist
 
 from gradwire.errors import ArgumentError
 from gradwire.torch._blockwise.quantizer import GROUP, Quantizer, digest
@@ -14,6 +13,8 @@ from gradwire.torch._blockwise.route import Hop, Route
 from gradwire.torch._comm.nodes import Nodes
 
 _INSIDE_BITS = 8
+#: Takes the output, the rows, and how many of them come from and go to each rank.
+AllToAll = Callable[[torch.Tensor, torch.Tensor, list[int], list[int]], object]
 
 
 class Sent(NamedTuple):
@@ -30,13 +31,11 @@ class Blockwise:
     the device. If a rank has a non-finite value, the whole result is NaN on every rank.
     """
 
-    def __init__(self, bits: int, group: dist.ProcessGroup, nodes: Nodes) -> None:
+    def __init__(self, bits: int, rank: int, nodes: Nodes, all_to_all: AllToAll) -> None:
         if bits not in (4, 8):
             raise ArgumentError(f"blockwise: bits must be 4 or 8, got {bits!r}")
-        if len(nodes.numbers) != group.size():
-            raise ArgumentError(f"blockwise: {nodes} given for a group of {group.size()} ranks")
-        self._bits, self._group, self._nodes = bits, group, nodes
-        self._rank, self._world = group.rank(), group.size()
+        self._bits, self._all_to_all, self._nodes = bits, all_to_all, nodes
+        self._rank, self._world = rank, len(nodes.numbers)
         self._by_device: dict[torch.device, tuple[Quantizer, Route]] = {}
         self._sent = Sent()
 
@@ -136,7 +135,7 @@ class Blockwise:
 
     def _move(self, rows: torch.Tensor, hop: Hop) -> torch.Tensor:
         received = rows.new_empty((sum(hop.receives), *rows.shape[1:]))
-        dist.all_to_all_single(received, rows, hop.receives, hop.sends, self._group)
+        self._all_to_all(received, rows, hop.receives, hop.sends)
         others = len(rows) - hop.sends[self._rank]
         remote = len(rows) - sum(hop.sends[peer] for peer in self._nodes.local)
         size, (total, between) = rows[0].numel(), self._sent

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import as_completed
 from functools import partial
-from types import SimpleNamespace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 
@@ -16,11 +13,8 @@ from gradwire import _core
 from gradwire._loopback import run_together
 from gradwire.errors import ArgumentError
 from gradwire.torch._blockwise import Blockwise
-from gradwire.torch._blockwise.route import Hop
-from gradwire.torch._comm.nodes import Nodes
-from gradwire.torch._comm.peers import Peers
-from gradwire.torch._comm.threads import Worker
 from gradwire.torch._compare.gradients import Bucket, Gradients
+from gradwire.torch._compare.logical_ranks import LogicalRanks
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec
 from gradwire.torch._layout import dtype_name
@@ -76,12 +70,11 @@ class Lossless(Dense):
         super().__init__(spec, ranks)
         order = "rank" if spec.is_lossy else "gloo"
         self._options = Options(spec, order, "auto", None, threads=1, given=(spec,))
-        # Of their peers, a rank's buckets and state need only to know where they are.
-        self._peers = [
-            cast(Peers, SimpleNamespace(rank=rank, world=ranks, nodes=Nodes(range(ranks), rank)))
-            for rank in range(ranks)
-        ]
-        self._buckets = [Buckets(self._options, peers) for peers in self._peers]
+        self._ranks = LogicalRanks(range(ranks))
+        self._buckets = [Buckets(self._options, rank) for rank in self._ranks.members]
+
+    def close(self) -> None:
+        self._ranks.close()
 
     def _average(self, bucket: Bucket) -> Traffic:
         wire = self._wire(bucket)
@@ -107,39 +100,19 @@ class Lossless(Dense):
         return sum(phase["payload"] + phase["header"] for phase in phases) / self.ranks, stats
 
 
-class _QuantizingRank(Blockwise):
-    """Its all-to-alls are between threads."""
-
-    def __init__(self, rank: int, owner: Quantized) -> None:
-        group: Any = SimpleNamespace(rank=lambda: rank, size=lambda: len(owner.nodes))
-        super().__init__(owner.spec.bits, group, Nodes(owner.nodes, rank))
-        self._owner = owner
-
-    def _move(self, rows: torch.Tensor, hop: Hop) -> torch.Tensor:
-        owner = self._owner
-        owner.posted[self._rank] = rows.split(hop.sends)
-        owner.sent[self._rank] += (len(rows) - hop.sends[self._rank]) * rows[0].nbytes
-        owner.barrier.wait()
-        received = torch.cat([parts[self._rank] for parts in owner.posted])
-        owner.barrier.wait()
-        return received
-
-
 class Quantized(Dense):
     """``blockwise``, by default with one rank on each node."""
 
     def __init__(self, spec: Spec, ranks: int, nodes: Sequence[int] = ()) -> None:
         super().__init__(spec, ranks)
         self.nodes = nodes or range(ranks)
-        self.barrier = threading.Barrier(world := len(self.nodes))
-        self.posted: list[Sequence[torch.Tensor]] = [()] * world
-        self.sent = [0] * world
-        self._ranks = [(Worker("gradwire-rank"), _QuantizingRank(r, self)) for r in range(world)]
+        self._ranks = LogicalRanks(self.nodes)
+        self._reducers = [
+            Blockwise(spec.bits, r.rank, r.nodes, r.all_to_all) for r in self._ranks.members
+        ]
 
     def close(self) -> None:
-        self.barrier.abort()
-        for worker, _ in self._ranks:
-            worker.close()
+        self._ranks.close()
 
     def _average(self, bucket: Bucket) -> Traffic:
         (layout, rows), seed = bucket, (self.step, 0)
@@ -153,8 +126,4 @@ class Quantized(Dense):
         self, call: Callable[[Blockwise, torch.Tensor], object], rows: torch.Tensor
     ) -> float:
         """Call it on each rank with its row. Return the mean bytes that a rank has sent."""
-        self.sent = [0] * len(self.nodes)
-        pairs = zip(self._ranks, rows, strict=True)
-        for task in as_completed([worker.submit(call, rank, row) for (worker, rank), row in pairs]):
-            task.result()
-        return sum(self.sent) / self.ranks
+        return self._ranks.run(lambda r: call(self._reducers[r.rank], rows[r.rank])) / self.ranks

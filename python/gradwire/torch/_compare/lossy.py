@@ -1,15 +1,13 @@
 """A lossy method on logical ranks: each has the reducer and the backward pass of ``attach``.
 
-The ranks take turns on one thread. They see the same loop, so only the vote at the end of a pass
-differs between them, and in every other collective each already has the maximum. As from a device,
+They see the same loop, so they begin a pass in turns, and only end it together. As from a device,
 each rank's gradient goes straight into its residuals, so the ranks can share one gradient's memory.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 import torch
@@ -17,14 +15,13 @@ import torch
 from gradwire import _core
 from gradwire.torch._compare.averaging import Lossless, Traffic
 from gradwire.torch._compare.gradients import Bucket, Gradients
+from gradwire.torch._compare.logical_ranks import LogicalRank
 from gradwire.torch._compare.training import Replica
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.roles import describe
 from gradwire.torch._config.spec import Spec
-from gradwire.torch._extension import Extension
 from gradwire.torch._layout import dtype_name
 from gradwire.torch._loop.backward import BackwardPass
-from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.passes import Passes
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.bucketing import PendingMean
@@ -34,46 +31,20 @@ from gradwire.torch._lossy.tensors import CODED
 _CHUNK_BYTES = 1 << 19
 
 
-class _Watch(GradientWatch):
-    """It is told what hooks on the parameters would find out."""
-
-    unused: frozenset[str] = frozenset()
-
-    def idle(self, names: Iterable[str]) -> list[str]:
-        return [name for name in names if name in self.unused]
-
-
-class _Pass(BackwardPass):
-    def _unused_everywhere(self) -> set[str]:
-        """At the end of a pass, the watch has what no rank has used."""
-        return set(self._lossy.watch.idle(self._names))
-
-
-class _Follower(LossyReducer):
-    """It sees the steps of an optimizer that another rank adapts."""
-
-    def note_gradients(self, optimizer: Any) -> tuple[dict[Any, float], dict[Any, float]]:
-        groups, _ = self._steps.pop(id(optimizer), ([], None))
-        self.passes.before_step({t: p for g in groups for t, p in g.parameters.items()}, None)
-        return {}, {}
-
-
 class Lossy(Lossless):
     def __init__(
         self, spec: Spec, ranks: int, replicas: Sequence[Replica], warnings: set[str]
     ) -> None:
         """replicas: one for all ranks, or one for each if the method lets them drift apart."""
         super().__init__(spec, ranks)
-        self._replicas, self._watch = replicas, _Watch({})
         self.reducers: list[LossyReducer] = []
-        self._passes: dict[int, _Pass] = {}  # of the ranks whose gradients this step has taken
-        for rank, peers in enumerate(self._peers):
+        self._passes: dict[int, BackwardPass] = {}  # of the ranks whose gradients have been taken
+        for rank, peers in enumerate(self._ranks.members):
             replica = replicas[rank % len(replicas)]
             names = Names(describe(replica.model))
             means = LossyMeans(self._options, peers, names, None, False, warnings)
-            means.extension = Extension()  # See ``_end_step``.
-            reducer = (LossyReducer if rank < len(replicas) else _Follower)(means, names)
-            reducer.watch = self._watch
+            reducer = LossyReducer(means, names)
+            reducer.adapts_optimizers = rank < len(replicas)
             reducer.passes = Passes(means, names.parameters(), may_discard=False)
             reducer.passes.watch()
             reducer.bind(replica.optimizers, None)
@@ -87,10 +58,11 @@ class Lossy(Lossless):
     def close(self) -> None:
         for reducer in self.reducers:
             reducer.close()
+        super().close()
 
     def take(self, rank: int, gradients: Gradients, idle: set[str]) -> None:
-        self._watch.unused = frozenset(idle)
-        backward = self._passes[rank] = _Pass(self.reducers[rank], list)
+        maximum = self._ranks.members[rank].maximum
+        backward = self._passes[rank] = BackwardPass(self.reducers[rank], maximum, frozenset(idle))
         backward.begin()
         for layout, rows in gradients.buckets:
             if layout.dtype in CODED:
@@ -102,15 +74,19 @@ class Lossy(Lossless):
         for rank in range(self.ranks):
             if rank not in self._passes:
                 self.take(rank, gradients, gradients.unused)
-        self._watch.unused = frozenset(gradients.unused)
         sent, message = super().average(gradients)
-        passes = [self._passes.pop(rank) for rank in range(self.ranks)]
-        joined = list(map(max, *(backward.vote() for backward in passes)))
-        for backward in passes:
-            if error := backward.take_votes(joined):
-                raise error
-            backward.end(has_failed=False)
-        return Traffic(sent + self._end_step(gradients), message)
+        sent += self._ranks.run(self._end_pass) / self.ranks
+        if self.learns:
+            own, means = zip(*map(_core.lgc_take_coded, self.states), strict=True)
+            if energy := math.fsum((mean := np.mean(own, 0)) ** 2):
+                self.coding_errors[self.step - 1] = math.fsum((mean - means[0]) ** 2) / energy
+        return Traffic(sent, message)
+
+    def _end_pass(self, rank: LogicalRank) -> None:
+        backward = self._passes.pop(rank.rank)
+        if error := backward.take_votes(rank.maximum(backward.vote())):
+            raise error
+        backward.end(has_failed=False)
 
     def _average(self, bucket: Bucket) -> Traffic:
         layout, rows = bucket
@@ -136,29 +112,6 @@ class Lossy(Lossless):
             message += exact or (rows.shape[1] - counted["elements"]) * rows.element_size()
             message += counted["index"] + counted["values"] + counted["frames"]
         return Traffic(sent, message / self.ranks)
-
-    def _end_step(self, gradients: Gradients) -> float:
-        """Do what a method's ``Extension`` does through collectives, and return its bytes."""
-        first = self.states[0]
-        if self.learns:
-            own, means = zip(*map(_core.lgc_take_coded, self.states), strict=True)
-            if energy := math.fsum((mean := np.mean(own, 0)) ** 2):
-                self.coding_errors[self.step - 1] = math.fsum((mean - means[0]) ** 2) / energy
-        if first.wants_network:
-            network = self._network()
-            for state in self.states:
-                state.set_network(network)
-            return len(network) * (self.ranks - 1) / self.ranks
-        if first.resync_interval and first.step % first.resync_interval == 0:
-            for copies in zip(*(r.parameters.values() for r in self._replicas), strict=True):
-                average = torch.stack([copy.detach() for copy in copies]).mean(0)
-                for copy in copies:
-                    copy.detach().copy_(average)
-            return self.ring_bytes(gradients.nbytes)
-        return 0.0
-
-    def _network(self) -> bytes:
-        return _core.lgc_trained_network(self.states[0])
 
 
 def _take_mean(bucket: _core.LossyBucket, row: torch.Tensor) -> None:

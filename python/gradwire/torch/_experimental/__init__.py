@@ -7,11 +7,11 @@
 from __future__ import annotations
 
 from gradwire import _core
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._experimental.sgc import ReplicaAveraging
 from gradwire.torch._extension import Extension
 
 
-def extension_for(state: _core.LossyState, peers: Peers) -> Extension:
+def extension_for(state: _core.LossyState, peers: Ranks) -> Extension:
     """Return what a state's method does between steps, which for most methods is nothing."""
     return ReplicaAveraging(state, peers) if state.resync_interval else Extension()

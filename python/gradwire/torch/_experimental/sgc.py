@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 
 from gradwire import _core
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._extension import Extension
 from gradwire.torch._packing import pack, unpack
 
@@ -15,7 +15,7 @@ _BATCH_ELEMENTS = 2**24  # per all-reduce
 
 
 class ReplicaAveraging(Extension):
-    def __init__(self, state: _core.LossyState, peers: Peers) -> None:
+    def __init__(self, state: _core.LossyState, peers: Ranks) -> None:
         self._state, self._peers = state, peers
 
     def end_step(
@@ -26,7 +26,7 @@ class ReplicaAveraging(Extension):
         return _average(parameters, self._peers, is_active=is_active)
 
 
-def _average(parameters: Mapping[str, torch.Tensor], peers: Peers, *, is_active: bool) -> int:
+def _average(parameters: Mapping[str, torch.Tensor], peers: Ranks, *, is_active: bool) -> int:
     """Give all ranks the mean parameters of the active ones; return the bytes all-reduced.
 
     A rank that has run out of data under ``join`` has stale parameters and is not active.

@@ -13,13 +13,13 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError, GradwireError
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._extension import Extension
 from gradwire.torch._lgc.migration import migrated
 
 
 class Learning(Extension):
-    def __init__(self, state: _core.LossyState, peers: Peers) -> None:
+    def __init__(self, state: _core.LossyState, peers: Ranks) -> None:
         self._state = state
         self._peers = peers
         self._is_overdue = False

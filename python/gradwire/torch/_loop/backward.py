@@ -8,7 +8,7 @@ passes: there the state is rolled back.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 
 import numpy as np
@@ -31,8 +31,14 @@ _Elements = tuple[str, np.ndarray]  #: a dtype and bytes
 class BackwardPass:
     """It belongs to the communication thread. A step without lossy buckets skips ``begin``."""
 
-    def __init__(self, lossy: LossyReducer, maximum: Callable[[Sequence[int]], list[int]]) -> None:
-        """maximum: a collective."""
+    def __init__(
+        self,
+        lossy: LossyReducer,
+        maximum: Callable[[Sequence[int]], list[int]],
+        idle: Set[str] = frozenset(),
+    ) -> None:
+        """maximum: a collective. idle: what this rank has not used, if no hook finds that."""
+        self._known_idle = idle
         self._lossy, self._means, self._maximum = lossy, lossy.means, maximum
         self._passes, self._loop = lossy.passes, lossy.passes.loop
         self._pass = _core.Pass()
@@ -140,7 +146,8 @@ class BackwardPass:
         if self.widens(layout):
             layout = layout._replace(dtype="float32")
         self._names += layout.names
-        self._idle.update(idle := self._lossy.watch.idle(layout.names))
+        idle = [*self._lossy.watch.idle(layout.names), *(self._known_idle & {*layout.names})]
+        self._idle.update(idle)
         self._means.buckets.bucket(layout)  # This creates the state of its tensors.
         numbers_of = self._passes.numbers_of
         self._loop.begin_bucket(numbers_of(layout.names), numbers_of(idle))
@@ -151,7 +158,9 @@ class BackwardPass:
         carried, found, first = self._lossy.watch.carried, [], 0
         for name, own in self._means.tensors.own_elements(layout).items() if carried else ():
             if name in carried:
-                found.append((self._passes.numbers[name], first, _elements(carried[name].values[own])))
+                found.append(
+                    (self._passes.numbers[name], first, _elements(carried[name].values[own]))
+                )
             first += own.stop - own.start
         return found
 

@@ -46,6 +46,7 @@ class LossyReducer:
         self._taken_before: set[int] = set()  # SGD's buffers of these hold no gradients.
         self.has_copies = False  #: Other groups of ranks have copies of some parameters.
         self.is_ddp = False
+        self.adapts_optimizers = True  #: Of logical ranks that share one, only the first does.
         self._is_bound = False
         self.has_saved_momentum = False  #: of the tensors that are sent losslessly
         self.has_history = False  #: The method has loaded a state, or has seen a step.
@@ -195,6 +196,8 @@ class LossyReducer:
         (groups, taken), loop = self._steps.pop(id(optimizer)), self.passes.loop
         held = {t: parameter for group in groups for t, parameter in group.parameters.items()}
         self.passes.before_step(held, getattr(optimizer, "grad_scale", None))
+        if not self.adapts_optimizers:
+            return {}, {}
         if not self.has_history and self.means.has_state and loop.status().is_stepping:
             self._warn_if_resumed(optimizer, groups)
         delays: dict[Any, float] = {}

@@ -11,7 +11,7 @@ import torch
 
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._layout import ALL_REDUCE, Layout, Shape
 from gradwire.torch._lossy.facts import Facts
 from gradwire.torch._lossy.tensors import Tensors
@@ -19,7 +19,7 @@ from gradwire.torch._lossy.tensors import Tensors
 
 class LossyBuckets:
     def __init__(
-        self, state: _core.LossyState, tensors: Tensors, peers: Peers, bytes_per_s: float
+        self, state: _core.LossyState, tensors: Tensors, peers: Ranks, bytes_per_s: float
     ) -> None:
         self.facts = Facts()  #: of the step in progress
         self._state = state

@@ -17,7 +17,7 @@ import torch
 
 from gradwire import _core
 from gradwire.errors import ArgumentError
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._layout import Shape
 
 _NO_DELAY = [0, 0]
@@ -27,7 +27,7 @@ _LEAST_SLICED: int = _core.LEAST_SLICED
 class LocalGroup:
     def __init__(
         self,
-        peers: Peers,
+        peers: Ranks,
         sets: Sequence[Mapping[str, int]],
         spans_model: bool,
         shares: bool,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from gradwire import _core
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm import unequal_steps
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._experimental import extension_for
@@ -48,7 +48,7 @@ class LossyMeans:
     def __init__(
         self,
         options: Options,
-        peers: Peers,
+        peers: Ranks,
         names: Names,
         shapes: Shapes | None,
         scatters: bool,

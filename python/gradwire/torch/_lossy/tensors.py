@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from gradwire import _core
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.options import Options
 from gradwire.torch._layout import Layout, Shape, dtype_name, memory_shape, slices
@@ -30,7 +30,7 @@ class Tensors:
         self,
         state: _core.LossyState,
         options: Options,
-        peers: Peers,
+        peers: Ranks,
         names: Names,
         shapes: Shapes | None,
         scatters: bool,

@@ -26,7 +26,8 @@ class BlockwiseRoute:
     def __init__(self, context: Context, nodes: Nodes) -> None:
         self.may_have_copies = True  #: ranks outside the model's mesh may hold the same parameters
         self._context, self._nodes, group = context, nodes, context.group.parent
-        self._blockwise = Blockwise(context.options.spec.bits, group, nodes)
+        all_to_all = partial(dist.all_to_all_single, group=group)
+        self._blockwise = Blockwise(context.options.spec.bits, context.rank, nodes, all_to_all)
         self._first_rank = dist.get_global_rank(group, 0)  # It tells a mesh's groups apart.
         self._streams: dict[torch.device, torch.Stream] = {}
 

@@ -9,14 +9,14 @@ import numpy as np
 
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
-from gradwire.torch._comm.peers import Peers
+from gradwire.torch._comm.ranks import Ranks
 from gradwire.torch._config.options import Options
 from gradwire.torch._config.spec import Spec, parse_spec
 from gradwire.torch._layout import ALL_REDUCE, BucketTensor, Layout, Tensors
 
 
 class Buckets:
-    def __init__(self, options: Options, peers: Peers) -> None:
+    def __init__(self, options: Options, peers: Ranks) -> None:
         self._is_coded = True
         self._options, self._peers = options, peers
         self._numbers: dict[Layout, int] = {}  # for the messages' headers
