@@ -8,7 +8,7 @@ namespace {
 using mpi::GradientAverager;
 
 TEST(AveragerOverlap, ALargeHeadSharesNoBucketWithEarlierLayers) {
-  const mpi::Layout layout({
+  const training::host::Layout layout({
       {.name = "embedding", .shape = {10000, 256}},
       {.name = "lstm", .shape = {2048, 256}},
       {.name = "head.weight", .shape = {10000, 256}},
