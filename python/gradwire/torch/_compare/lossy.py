@@ -1,7 +1,7 @@
 """A lossy method on logical ranks: each has the reducer and the backward pass of ``attach``.
 
-They see the same loop, so they begin a pass in turns, and only end it together. As from a device,
-each rank's gradient goes straight into its residuals, so the ranks can share one gradient's memory.
+They see the same loop, so they can take turns until the end of a pass. As from a device, each
+rank's gradient goes straight into its residuals, so the ranks can share one gradient's memory.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import torch
 from gradwire import _core
 from gradwire.torch._compare.averaging import Lossless, Traffic
 from gradwire.torch._compare.gradients import Bucket, Gradients
-from gradwire.torch._compare.logical_ranks import LogicalRank
 from gradwire.torch._compare.training import Replica
 from gradwire.torch._config.names import Names
 from gradwire.torch._config.roles import describe
@@ -53,6 +52,7 @@ class Lossy(Lossless):
         self.learns = self.states[0].wants_samples
         are_coded = all(dtype_name(p.dtype) in CODED for p in replicas[0].parameters.values())
         self.takes_early = are_coded and len(replicas) == 1 and not self.learns
+        self._has_idle = False  # A rank has not used some parameter in this step.
         self.reducers[0].means.warn_if_ineffective()
 
     def close(self) -> None:
@@ -64,6 +64,7 @@ class Lossy(Lossless):
         maximum = self._ranks.members[rank].maximum
         backward = self._passes[rank] = BackwardPass(self.reducers[rank], maximum, frozenset(idle))
         backward.begin()
+        self._has_idle |= bool(idle)
         for layout, rows in gradients.buckets:
             if layout.dtype in CODED:
                 data = rows[rank % len(rows)].view(torch.uint8).numpy()
@@ -75,18 +76,26 @@ class Lossy(Lossless):
             if rank not in self._passes:
                 self.take(rank, gradients, gradients.unused)
         sent, message = super().average(gradients)
-        sent += self._ranks.run(self._end_pass) / self.ranks
+        sent += self._end_passes() / self.ranks
         if self.learns:
             own, means = zip(*map(_core.lgc_take_coded, self.states), strict=True)
             if energy := math.fsum((mean := np.mean(own, 0)) ** 2):
                 self.coding_errors[self.step - 1] = math.fsum((mean - means[0]) ** 2) / energy
         return Traffic(sent, message)
 
-    def _end_pass(self, rank: LogicalRank) -> None:
-        backward = self._passes.pop(rank.rank)
-        if error := backward.take_votes(rank.maximum(backward.vote())):
-            raise error
-        backward.end(has_failed=False)
+    def _end_passes(self) -> float:
+        """Return the bytes that all ranks have sent for that."""
+        passes = [self._passes.pop(rank) for rank in range(self.ranks)]
+        joined = list(map(max, *(backward.vote() for backward in passes)))
+        for backward in passes:
+            if error := backward.take_votes(joined):
+                raise error
+        has_idle, self._has_idle = self._has_idle, False
+        if has_idle or self.learns or self.reducers[0].means.may_drift:
+            return self._ranks.run(lambda rank: passes[rank.rank].end(has_failed=False))
+        for backward in passes:  # They need no collective, and threads would slow a small model.
+            backward.end(has_failed=False)
+        return 0
 
     def _average(self, bucket: Bucket) -> Traffic:
         layout, rows = bucket
