@@ -211,6 +211,26 @@ std::int32_t update_groups(const Gradient& gradient, std::size_t first, const Fa
   return kernel(gradient, first, factors, arrays);
 }
 
+GRADWIRE_FEEDBACK_AVX2 std::size_t widen_f16(const std::uint8_t* halves,
+                                             std::span<float> values) noexcept {
+  std::size_t i = 0;
+  for (; i + 8 <= values.size(); i += 8)
+    _mm256_storeu_ps(
+        &values[i],
+        _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(halves + 2 * i))));
+  return i;
+}
+
+GRADWIRE_FEEDBACK_AVX2 std::size_t round_to_f16(std::span<const float> values,
+                                                std::uint8_t* halves) noexcept {
+  std::size_t i = 0;
+  for (; i + 8 <= values.size(); i += 8) {
+    const __m128i rounded = _mm256_cvtps_ph(_mm256_loadu_ps(&values[i]), _MM_FROUND_TO_NEAREST_INT);
+    _mm_storeu_si128(reinterpret_cast<__m128i*>(halves + 2 * i), rounded);
+  }
+  return i;
+}
+
 }  // namespace gradwire::feedback::avx2
 // NOLINTEND(*-reinterpret-cast, *-avoid-c-arrays, *-constant-array-index)
 

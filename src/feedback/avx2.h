@@ -19,6 +19,12 @@ void sum_squares(const Gradient& gradient, std::span<double> sums) noexcept;
 std::int32_t update_groups(const Gradient& gradient, std::size_t first, const Factors& factors,
                            const Arrays& arrays) noexcept;
 
+// These convert all but the last few values, and return how many that are. NaNs keep their payload.
+[[gnu::target("avx2,fma,f16c")]] std::size_t widen_f16(const std::uint8_t* halves,
+                                                       std::span<float> values) noexcept;
+[[gnu::target("avx2,fma,f16c")]] std::size_t round_to_f16(std::span<const float> values,
+                                                          std::uint8_t* halves) noexcept;
+
 }  // namespace gradwire::feedback::avx2
 
 #endif

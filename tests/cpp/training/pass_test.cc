@@ -6,6 +6,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include "base/numeric/half.h"
+#include "base/simd/simd.h"
 #include "lossy/codec/elements.h"
 
 namespace gradwire::training {
@@ -74,6 +76,26 @@ TEST(TrainingPass, AccumulatedMeansThatOverflowAreInfiniteSoThatTheLoopSkipsThem
   pass.restore(Numbered(DType::f32, {-40000, 8}).elements(), std::array{earlier.as_mean_of(0, 0)},
                bucket.elements());
   EXPECT_THAT(bucket.floats(), ElementsAre(-INFINITY, 16));
+}
+
+TEST(TrainingPass, EveryFiniteHalfComesBackOnEveryCpu) {
+  std::vector<float> all;
+  for (std::uint16_t bits = 1; bits < 0x7c00; ++bits) all.push_back(from_f16(bits));
+  const simd::Target usual = simd::target();
+  for (const simd::Target target : simd::targets()) {
+    simd::use(target);
+    Pass pass({}, 1000);
+    Numbered bucket(DType::f16, all);
+    Numbered values(DType::f32, all);
+    pass.prepare(bucket.elements(), {}, values.elements());
+    EXPECT_TRUE(
+        std::ranges::equal(values.floats(), all, {}, {}, [](float value) { return value / 1000; }));
+    std::ranges::fill(bucket.elements().bytes, 0);
+    pass.restore(values.elements(), {}, bucket.elements());
+    EXPECT_EQ(bucket.floats(), all);
+    EXPECT_FALSE(pass.overflows());
+  }
+  simd::use(usual);
 }
 
 }  // namespace
