@@ -31,9 +31,8 @@ lossy::TensorCoder* Tensors::coder(std::size_t t) const {
 }
 
 const feedback::StateArray& Tensors::array(std::size_t t, LossyArray kind) const {
-  static const feedback::StateArray kUnused;
   const lossy::TensorCoder* const own = coder(t);
-  return own != nullptr ? own->state_array(kind) : kUnused;
+  return own != nullptr ? own->state_array(kind) : unused_;
 }
 
 void Tensors::scale(std::size_t t, double factor, std::span<const LossyArray> kinds) const {

@@ -47,6 +47,7 @@ class Tensors {
   std::vector<LossyTensor> tensors_;
   std::vector<std::uint64_t> elements_;
   std::unordered_map<std::string, std::size_t> numbers_;
+  feedback::StateArray unused_;
   // A step asks for each coder many times, so they are looked up once per generation of the state.
   mutable std::vector<lossy::TensorCoder*> coders_;
   mutable std::uint64_t generation_ = 0;
