@@ -164,10 +164,12 @@ training::Elements elements_of(const ElementFields& fields) {
 std::vector<training::Carried> carried_of(const CarriedFields& fields) {
   std::vector<training::Carried> carried;
   for (const auto& [tensor, first, mean] : fields)
-    carried.push_back({.tensor = tensor,
-                       .first = first,
-                       .dtype = parse_dtype(mean.first),
-                       .bytes = span_of(mean.second)});
+    carried.push_back({
+        .tensor = tensor,
+        .first = first,
+        .dtype = parse_dtype(mean.first),
+        .bytes = span_of(mean.second),
+    });
   return carried;
 }
 

@@ -33,7 +33,8 @@ class BasicStateArray {
 /// An empty array stands for zeros, and none of them changes it.
 class StateArray : public BasicStateArray<float> {
  public:
-  using BasicStateArray::BasicStateArray;
+  StateArray() = default;
+  explicit StateArray(std::span<const float> source) : BasicStateArray(source) {}
 
   void scale(float factor);
   /// Makes each value `own` times itself plus `factor` times that of an array of the same size.

@@ -15,11 +15,13 @@ std::uint64_t product_of(const Shard::Shape& sizes) {
 }  // namespace
 
 Shard Shard::whole(const Shape& shape, unsigned replica, unsigned replicas) {
-  return {.replica = replica,
-          .replicas = replicas,
-          .padded = shape,
-          .offsets = Shape(shape.size()),
-          .sizes = shape};
+  return {
+      .replica = replica,
+      .replicas = replicas,
+      .padded = shape,
+      .offsets = Shape(shape.size()),
+      .sizes = shape,
+  };
 }
 
 Shard Shard::rows(std::uint64_t first, std::uint64_t count) const {

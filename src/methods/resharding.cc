@@ -78,8 +78,10 @@ Bytes merged_state(const SavedState& base, const std::vector<SavedState>& ranks,
       check_shape(name, first.shape, found->second.shape);
       check_exact(name, first.is_exact, found->second.is_exact);
       if (one.rank % world != rank) continue;
-      inherited.push_back({.coder = &coders.emplace_back(loaded(found->second.state)),
-                           .shard = Shard::whole(tensor.shape, one.rank, one.world)});
+      inherited.push_back({
+          .coder = &coders.emplace_back(loaded(found->second.state)),
+          .shard = Shard::whole(tensor.shape, one.rank, one.world),
+      });
     }
     TensorCoder coder = methods.of(tensor.name).make_coder(tensor, rank, world);
     Heir heir(coder, Shard::whole(tensor.shape, rank, world), base.world);
