@@ -21,5 +21,12 @@ scripts/build.sh release mpi_tsan_test "$@"
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1 OMPI_MCA_rmaps_base_oversubscribe=1
 export OMPI_MCA_pml=ob1 OMPI_MCA_osc=^ucx OMPI_MCA_btl=self,vader OMPI_MCA_mpi_yield_when_idle=1
 export OMPI_MCA_btl_vader_single_copy_mechanism=none
-TSAN_OPTIONS="halt_on_error=1 suppressions=$PWD/tests/mpi/tsan_suppressions.txt" \
-  mpirun -n 3 "${unrandomized[@]}" build/release/tests/mpi_tsan_test --gtest_brief=1
+# run FILTER SUPPRESSIONS...
+run() {
+  cat "${@:2}" >build/release/tsan_suppressions.txt
+  TSAN_OPTIONS="halt_on_error=1 suppressions=$PWD/build/release/tsan_suppressions.txt" \
+    mpirun -n 3 "${unrandomized[@]}" build/release/tests/mpi_tsan_test --gtest_brief=1 \
+    --gtest_filter="$1"
+}
+run '-*AnotherThread*' tests/mpi/tsan_suppressions.txt
+run '*AnotherThread*' tests/mpi/tsan_suppressions{,_two_threads}.txt
