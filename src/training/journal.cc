@@ -91,7 +91,7 @@ class JournalReader {
   }
   template <typename Value>
   void get(std::optional<Value>& value) {
-    if (in_.u8("flag") != 0) get(value.emplace());
+    if (in_.u8("flag") != 0) get(value.emplace(Value{}));
   }
   template <typename Value>
   void get(std::vector<Value>& values) {

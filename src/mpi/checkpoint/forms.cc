@@ -71,9 +71,9 @@ Bytes encode_places(std::span<const detail::Place> places, const ByteSink& sink)
 Form Form::parse(ByteSpan bytes) {
   ByteReader in(bytes);
   const auto read_shape = [&in] {
-    std::vector<std::uint64_t> shape;
-    for (std::uint64_t axes = in.u64("axes"); axes > 0; --axes) shape.push_back(in.u64("axis"));
-    return shape;
+    std::vector<std::uint64_t> sizes;
+    for (std::uint64_t axes = in.u64("axes"); axes > 0; --axes) sizes.push_back(in.u64("axis"));
+    return sizes;
   };
   const bool is_dense = in.u64("layout") == 0;
   in.u64("coalesced");
