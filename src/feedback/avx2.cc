@@ -35,47 +35,28 @@ GRADWIRE_FEEDBACK_AVX2 inline __m256 load_eight(const std::uint8_t* from, float 
   return scale == 1 ? values : values * _mm256_set1_ps(scale);
 }
 
-/// Runs are summed side by side, because each addition in a run waits for the one before it. The
-/// square of a float is exact in double, so fusing it with the addition changes no bit.
-template <DType kType, std::size_t kRuns>
-GRADWIRE_FEEDBACK_AVX2 inline void sum_runs(const std::uint8_t* from, float scale,
-                                            double* sums) noexcept {
-  constexpr std::size_t kRunBytes = kRunValues * kWidth<kType>;
-  __m256d low[kRuns] = {};
-  __m256d high[kRuns] = {};
-  for (std::size_t line = 0; line < kRunBytes; line += 64) {
-    GRADWIRE_UNROLL
-    for (std::size_t run = 0; run < kRuns; ++run) {
-      const std::uint8_t* const own = from + run * kRunBytes + line;
-      fetch_ahead(own, 1, kRuns * kRunBytes);
-      GRADWIRE_UNROLL
-      for (std::size_t at = 0; at < 64; at += 8 * kWidth<kType>) {
-        const __m256 values = load_eight<kType>(own + at, scale);
-        const __m256d first = _mm256_cvtps_pd(_mm256_castps256_ps128(values));
-        const __m256d second = _mm256_cvtps_pd(_mm256_extractf128_ps(values, 1));
-        low[run] = _mm256_fmadd_pd(first, first, low[run]);
-        high[run] = _mm256_fmadd_pd(second, second, high[run]);
-      }
-    }
-  }
-  for (std::size_t run = 0; run < kRuns; ++run) {
-    const __m256d a = low[run];
-    const __m256d b = high[run];
-    sums[run] = ((a[0] + a[1]) + (a[2] + a[3])) + ((b[0] + b[1]) + (b[2] + b[3]));
-  }
-}
-
+/// The square of a float is exact in double, so fusing it with the addition changes no bit.
 template <DType kType>
 GRADWIRE_FEEDBACK_AVX2 void sum_squares_of(const Gradient& gradient,
                                            std::span<double> sums) noexcept {
-  constexpr std::size_t kTogether = 2;
-  const auto begin = [&](std::size_t run) {
-    return gradient.bytes.data() + run * kRunValues * kWidth<kType>;
-  };
-  std::size_t run = 0;
-  for (; run + kTogether <= sums.size(); run += kTogether)
-    sum_runs<kType, kTogether>(begin(run), gradient.scale, &sums[run]);
-  for (; run < sums.size(); ++run) sum_runs<kType, 1>(begin(run), gradient.scale, &sums[run]);
+  constexpr std::size_t kRowBytes = Lanes().size() * kWidth<kType>;
+  const float scale = gradient.scale;
+  const std::uint8_t* row = gradient.bytes.data();
+  for (double& sum : sums) {
+    __m256d lanes[8] = {};
+    for (std::size_t at = 0; at < kRunValues; at += Lanes().size(), row += kRowBytes) {
+      fetch_ahead(row, kRowBytes, 2 * kRunValues * kWidth<kType>);
+      GRADWIRE_UNROLL
+      for (std::size_t i = 0; i < 4; ++i) {
+        const __m256 values = load_eight<kType>(row + i * kRowBytes / 4, scale);
+        const __m256d first = _mm256_cvtps_pd(_mm256_castps256_ps128(values));
+        const __m256d second = _mm256_cvtps_pd(_mm256_extractf128_ps(values, 1));
+        lanes[2 * i] = _mm256_fmadd_pd(first, first, lanes[2 * i]);
+        lanes[2 * i + 1] = _mm256_fmadd_pd(second, second, lanes[2 * i + 1]);
+      }
+    }
+    sum = folded(std::bit_cast<Lanes>(lanes));
+  }
 }
 
 GRADWIRE_FEEDBACK_AVX2 inline __m256i magnitudes_of(__m256 values) noexcept {

@@ -4,10 +4,8 @@
 #include <array>
 #include <bit>
 #include <limits>
-#include <numeric>
 #include <vector>
 
-#include "base/numeric/lane_sum.h"
 #include "base/simd/simd.h"
 #include "base/threads/split.h"
 #include "feedback/avx2.h"
@@ -30,9 +28,30 @@ double squares_of_run(const Gradient& run) {
   return simd::dispatch([&] {
     std::array<float, kRunValues> values;  // NOLINT(*-member-init): widen fills it
     widen(run, run.bytes.data(), size_of(run), values.data());
-    return sum_of_squares_in_lanes(values.data(), size_of(run));
+    Lanes lanes{};
+    const std::size_t count = size_of(run);
+    for (std::size_t at = 0; at < count; at += lanes.size()) {
+      for (std::size_t i = 0; i < std::min(lanes.size(), count - at); ++i)
+        lanes[i] += double{values[at + i]} * double{values[at + i]};
+    }
+    return folded(lanes);
   });
 }
+
+double sum_of_runs(std::span<double> sums) {
+  while (sums.size() > 1) {
+    std::size_t groups = 0;
+    for (std::size_t at = 0; at < sums.size(); at += Lanes().size()) {
+      Lanes lanes{};
+      std::copy_n(&sums[at], std::min(lanes.size(), sums.size() - at), lanes.begin());
+      sums[groups++] = folded(lanes);
+    }
+    sums = sums.first(groups);
+  }
+  return sums.empty() ? 0 : sums[0];
+}
+
+std::size_t runs_in(std::size_t values) { return (values + kRunValues - 1) / kRunValues; }
 
 /// Writes the sum of squares of each run. The last one may be short.
 void sum_squares_by_run(const Gradient& gradient, std::span<double> sums) {
@@ -66,14 +85,28 @@ float largest_magnitude(const Gradient& gradient) {
 double squared_norm(const Gradient& gradient) {
   if (gradient.squares) return *gradient.squares;
   const std::size_t size = size_of(gradient);
-  const auto runs_in = [](std::size_t n) { return (n + kRunValues - 1) / kRunValues; };
   std::vector<double> sums(runs_in(size));
   split_range(size, kRunValues, threads_for(size),
               [&](std::size_t first, std::size_t last, std::size_t /*part*/) {
                 const auto own = std::span(sums).subspan(first / kRunValues, runs_in(last - first));
                 sum_squares_by_run(range_of(gradient, first, last - first), own);
               });
-  return std::accumulate(sums.begin(), sums.end(), 0.0);
+  return sum_of_runs(sums);
+}
+
+double squared_norm(std::size_t size, std::span<const std::uint32_t> indices,
+                    std::span<const float> values) {
+  std::vector<double> sums(runs_in(size));
+  simd::dispatch([&] {
+    for (std::size_t k = 0; k < indices.size();) {
+      const std::size_t run = indices[k] / kRunValues;
+      Lanes lanes{};
+      for (; k < indices.size() && indices[k] / kRunValues == run; ++k)
+        lanes[indices[k] % lanes.size()] += double{values[k]} * double{values[k]};
+      sums[run] = folded(lanes);
+    }
+  });
+  return sum_of_runs(sums);
 }
 
 }  // namespace gradwire::feedback

@@ -1,6 +1,7 @@
 // A gradient in its own dtype, and the passes that only read it.
 #pragma once
 
+#include <array>
 #include <optional>
 #include <span>
 
@@ -59,10 +60,24 @@ inline void widen(const Gradient& gradient, const std::uint8_t* from, std::size_
 
 /// The largest magnitude, which is not finite if any element is not.
 float largest_magnitude(const Gradient& gradient);
-/// The squares of each run of so many values are summed in lanes, and then the runs in order.
+
+// A GPU follows the same order of additions. In each run of values, every 32nd square goes to the
+// same lane, and the lanes are `folded`. So are then 32 runs at a time, until one sum is left.
 inline constexpr std::size_t kRunValues = 2048;
-/// It has the same bits on every CPU and with any number of threads, because checkpoints hold it.
-/// It is not finite if any element is not.
+using Lanes = std::array<double, 32>;
+
+inline double folded(Lanes lanes) noexcept {
+  GRADWIRE_UNROLL
+  for (std::size_t half = lanes.size() / 2; half > 0; half /= 2)
+    for (std::size_t i = 0; i < half; ++i) lanes[i] += lanes[i + half];
+  return lanes[0];
+}
+
+/// It has the same bits on every processor and with any number of threads, because checkpoints hold
+/// it. It is not finite if any element is not.
 double squared_norm(const Gradient& gradient);
+/// The same for `size` elements that are zero, except for these values at ascending indices.
+double squared_norm(std::size_t size, std::span<const std::uint32_t> indices,
+                    std::span<const float> values);
 
 }  // namespace gradwire::feedback

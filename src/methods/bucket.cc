@@ -397,6 +397,7 @@ void LossyBucket::State::begin_step(std::uint8_t* data, bool is_own_only) {
     if (member.part.coder == nullptr) continue;
     member.part.coder->commit();
     member.part.buffer->set_factor(member.part.coder->mean_factor());
+    member.part.buffer->set_exact_norm(member.part.coder->pipeline().selects_exactly());
   }
   if (data == nullptr || !is_own_only) return;
   for (const LossyPart& part : all.tensors) part.buffer->reset(data + part.first * width);

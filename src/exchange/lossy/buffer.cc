@@ -65,7 +65,7 @@ void TensorBuffer::set_error(std::exception_ptr error) noexcept {
 
 void TensorBuffer::put(std::size_t first, std::span<const float> mean) {
   const std::span<std::uint8_t> out = elements(first, mean.size());
-  Squares squares{.first = first, .n = mean.size(), .sum = squares_of(mean)};
+  Squares squares{.first = first, .n = mean.size(), .sum = has_exact_norm_ ? 0 : squares_of(mean)};
   if (factor_ == 1) {
     lossy::from_floats(mean, dtype_, out);
   } else {
@@ -78,14 +78,23 @@ void TensorBuffer::put(std::size_t first, std::span<const float> mean) {
       lossy::from_floats(block, dtype_, out.subspan(at * width, block.size() * width));
     }
   }
+  if (has_exact_norm_) return;
   const std::scoped_lock lock(mutex_);
   squares_.push_back(squares);
+}
+
+double TensorBuffer::exact_squares(const lossy::Selected& mean) const {
+  Buffer rounded(mean.values.size() * element_size(dtype_));
+  lossy::from_floats(mean.values, dtype_, rounded);
+  std::vector<float> room;
+  return feedback::squared_norm(size_, mean.indices, lossy::as_floats(rounded, dtype_, room));
 }
 
 void TensorBuffer::put(lossy::Selected mean) {
   if (factor_ != 1)
     for (float& value : mean.values) value *= factor_;
-  squares_ = {{.first = 0, .n = size_, .sum = squares_of(mean.values)}};
+  const double sum = has_exact_norm_ ? exact_squares(mean) : squares_of(mean.values);
+  squares_ = {{.first = 0, .n = size_, .sum = sum}};
   if (memory_ == nullptr && mean.values.size() * kSparseRatio <= size_) {
     storage_ = Buffer();
     mean_ = std::move(mean);

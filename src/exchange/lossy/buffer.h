@@ -32,6 +32,8 @@ class TensorBuffer {
   /// From now on, `put` multiplies a dense or sparse mean by this.
   void set_factor(float factor) noexcept { factor_ = factor; }
   float factor() const noexcept { return factor_; }
+  /// From now on, `squared_norm` has the bits that a GPU finds: feedback's, of the rounded mean.
+  void set_exact_norm(bool is_exact) noexcept { has_exact_norm_ = is_exact; }
 
   std::size_t size() const noexcept { return size_; }
   /// Threads may use different ranges at once, here and in the dense `put`.
@@ -68,9 +70,12 @@ class TensorBuffer {
     double sum = 0;
   };
 
+  double exact_squares(const lossy::Selected& mean) const;
+
   DType dtype_;
   std::size_t size_;
   float factor_ = 1;
+  bool has_exact_norm_ = false;
   std::uint8_t* memory_ = nullptr;
   Buffer storage_;  ///< in place of `memory_`
   Input input_ = Input::raw;

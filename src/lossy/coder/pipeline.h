@@ -88,6 +88,10 @@ struct Pipeline {
   std::string_view caveat;  ///< a literal: what the method needs of the optimizer
 
   bool has_feedback() const noexcept { return feedback.kind != feedback::FeedbackKind::none; }
+  bool selects_exactly() const noexcept {
+    const auto* const builtin = select.target<BuiltinSelector>();
+    return builtin != nullptr && builtin->options.selector == Selector::top_k;
+  }
   bool clips() const noexcept { return feedback.clip_norm > 0; }
   /// Whether a gradient can be added to the residual piece by piece, and is not needed afterwards.
   bool adds_in_pieces() const noexcept {

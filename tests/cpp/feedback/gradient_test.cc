@@ -37,7 +37,7 @@ std::vector<float> scaled_values(const Gradient& gradient) {
   return values;
 }
 
-TEST(Gradient, ItsNormIsSummedInLanesAndThenRunByRun) {
+TEST(Gradient, ItsNormHasOneOrderOnAllTargetsAndForSparseValues) {
   const SplitThreads threads(3);
   for (const DType dtype : kGradientTypes) {
     for (const std::size_t n : {0U, 7U, 2048U, 2049U, 6151U, 400000U}) {
@@ -49,9 +49,11 @@ TEST(Gradient, ItsNormIsSummedInLanesAndThenRunByRun) {
             .scale = scale,
         };
         const std::vector<float> values = scaled_values(gradient);
-        double expected = 0;
-        for (std::size_t at = 0; at < n; at += 2048)
-          expected += sum_of_squares_in_lanes(&values[at], std::min<std::size_t>(2048, n - at));
+        std::vector<std::uint32_t> all(n);
+        std::iota(all.begin(), all.end(), 0U);
+        const double expected = squared_norm(n, all, values);
+        const double plain = sum_of_squares_in_lanes(values.data(), n);
+        EXPECT_NEAR(expected, plain, 1e-12 * plain);
         testing::on_every_target([&] { EXPECT_EQ(squared_norm(gradient), expected) << n; });
       }
     }
