@@ -66,9 +66,9 @@ target_link_libraries(gradwire_internal INTERFACE gradwire_deps::fmt gradwire_de
                                                   gradwire_deps::nlohmann_json)
 
 file(GLOB_RECURSE gradwire_sources CONFIGURE_DEPENDS src/*.cc)
-list(FILTER gradwire_sources EXCLUDE REGEX "/src/(files|mpi|training/host|transport|tcp|nccl)/") # libraries of their own
+list(FILTER gradwire_sources EXCLUDE REGEX "/src/(files|mpi|transport|tcp|nccl)/") # libraries of their own
 file(GLOB gradwire_headers CONFIGURE_DEPENDS include/gradwire/*.h)
-list(FILTER gradwire_headers EXCLUDE REGEX "/(mpi|mpi_allreduce|averager|averager_types|libtorch)\\.h$")
+list(FILTER gradwire_headers EXCLUDE REGEX "/(mpi|mpi_allreduce|averager|libtorch)\\.h$")
 
 # Each target that compiles a part of the library gets these settings.
 function(gradwire_library_part target)

@@ -26,17 +26,19 @@ if(NOT gradwire_nvcc_release OR CMAKE_MATCH_1 VERSION_LESS 13)
   return()
 endif()
 
-file(GLOB_RECURSE gradwire_kernel_sources CONFIGURE_DEPENDS src/device/codec/* src/device/*.cu)
+file(GLOB_RECURSE gradwire_kernel_sources CONFIGURE_DEPENDS src/device/codec/* src/device/*.cu
+     src/device/sparse/*.h)
 set(gradwire_kernel_image ${CMAKE_CURRENT_BINARY_DIR}/kernels.fatbin)
 # nvcc only preprocesses with the host's compiler, so the release of that does not matter.
-set(gradwire_nvcc_options -std=c++20 -allow-unsupported-compiler -Xfatbin=-compress-all)
+# Results must have the host's bits, so no product is fused with a sum.
+set(gradwire_nvcc_options -std=c++20 -allow-unsupported-compiler -Xfatbin=-compress-all -fmad=false)
 if(NOT CMAKE_CROSSCOMPILING)
   list(APPEND gradwire_nvcc_options -ccbin ${CMAKE_CXX_COMPILER})
 endif()
 # Machine code also serves the later GPUs of its generation. The driver compiles PTX for others.
 add_custom_command(
   OUTPUT ${gradwire_kernel_image}
-  COMMAND ${GRADWIRE_NVCC} ${gradwire_nvcc_options} -Isrc -fatbin -arch=compute_80
+  COMMAND ${GRADWIRE_NVCC} ${gradwire_nvcc_options} -Isrc -Iinclude -fatbin -arch=compute_80
           -code=sm_80,sm_90,sm_100,sm_120,compute_80 src/device/kernels.cu
           -o ${gradwire_kernel_image}
   DEPENDS ${gradwire_kernel_sources} src/device/simt.h src/device/kernel_list.h

@@ -113,9 +113,9 @@ function(gradwire_group_by_folder target)
   get_target_property(sources ${target} SOURCES)
   foreach(source IN LISTS sources)
     file(RELATIVE_PATH path ${CMAKE_CURRENT_SOURCE_DIR} ${source})
-    # Separate: each other method, so that a new one meets no other's names, and the predictors,
-    # which would keep the other cores waiting.
-    string(REGEX MATCH "^[^/]+/(methods/(experimental/)?[^/]+/|stages/predict/|[^/]+/)?" folder ${path})
+    # Separate: each other method, so that a new one meets no other's names, the predictors, which
+    # would keep the other cores waiting, and the averager's part, which few programs link.
+    string(REGEX MATCH "^[^/]+/(methods/(experimental/)?[^/]+/|stages/predict/|training/host/|[^/]+/)?" folder ${path})
     string(REGEX REPLACE "^src/(${small_layers})/$" "src/base/" folder ${folder})
     string(REGEX REPLACE "^src/store/$" "src/feedback/" folder ${folder})
     string(REGEX REPLACE "^src/methods/(experimental/)?(${small_methods})/$" "src/methods/" folder ${folder})

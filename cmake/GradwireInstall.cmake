@@ -120,8 +120,7 @@ if(TARGET gradwire_mpi)
     LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} COMPONENT library
     RUNTIME DESTINATION ${CMAKE_INSTALL_BINDIR} COMPONENT library)
   install(FILES include/gradwire/mpi.h include/gradwire/mpi_allreduce.h
-                include/gradwire/averager.h include/gradwire/averager_types.h
-                include/gradwire/libtorch.h
+                include/gradwire/averager.h include/gradwire/libtorch.h
           DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)
   install(DIRECTORY include/gradwire/detail include/gradwire/libtorch
           DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/gradwire COMPONENT library)

@@ -20,8 +20,7 @@ if(NOT MPI_CXX_FOUND)
   return()
 endif()
 
-# src/training/host calls no MPI, but has no other user.
-file(GLOB_RECURSE gradwire_mpi_sources CONFIGURE_DEPENDS src/mpi/*.cc src/training/host/*.cc)
+file(GLOB_RECURSE gradwire_mpi_sources CONFIGURE_DEPENDS src/mpi/*.cc)
 add_library(gradwire_mpi ${gradwire_mpi_sources})
 add_library(gradwire::mpi ALIAS gradwire_mpi)
 set_target_properties(

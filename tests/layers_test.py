@@ -36,7 +36,7 @@ ALLOWED["lossy/coder"] = ALLOWED["lossy"] | {"lossy", "feedback"}  # puts the pa
 ALLOWED["exchange/protocol"] = {"base", "frame"}
 ALLOWED["exchange/exact"] = ALLOWED["lossy"] | {"exchange/protocol"}
 ALLOWED["exchange/lossy"] = ALLOWED["exchange"] | {"exchange/protocol", "exchange/exact"}
-ALLOWED["api"] = set(ORDER)  # implements the public headers and the C ABI
+ALLOWED["api"] = {*ORDER, "training/host"}  # implements the public headers and the C ABI
 ALLOWED["transport"] = {"base"}  # It moves bytes, and is handed its codec.
 ALLOWED["tcp"] = {"base", "exchange/protocol", "transport"}  # It implements transport/tcp.h.
 ALLOWED["nccl"] = {"base", STAGES, "frame", "lossless", "delta", "transport"}
@@ -102,7 +102,7 @@ FOR_BINDINGS = {
 FOR_BINDINGS |= {"delta/changed_positions.h", "transport/nccl_encryption.h"}
 FOR_BINDINGS |= {"base/name_patterns.h", "base/memory_limits.h", "transport/tcp.h"}
 FOR_BINDINGS |= {"methods/experimental/mpd/block_mask.h", "methods/policy/planner.h"}
-FOR_BINDINGS |= {f"device/{name}.h" for name in ("exchange", "planner", "trials")}
+FOR_BINDINGS |= {f"device/{name}.h" for name in ("exchange", "planner", "sparse/bucket", "trials")}
 #: Likewise for the command and the bindings.
 FOR_TOOLS = {"api/gennorm_study.h", "base/environment.h", "base/threads/cores.h"}
 FOR_TOOLS |= {"base/mapping.h"}

@@ -1,5 +1,5 @@
-// NCCL's all-reduce, reduce-scatter and all-gather, coded losslessly on the GPU between nodes.
-// Link gradwire::gradwire and NCCL. See docs/guide/gpu.md.
+// NCCL's all-reduce, reduce-scatter and all-gather, coded losslessly on the GPU between nodes, and
+// an averager of gradients. Link gradwire::gradwire and NCCL. See docs/guide/gpu.md.
 //
 // The calls take NCCL's arguments, and all ranks make the same ones. Each rank needs its own thread
 // or process, and none of them may be inside ncclGroupStart. They throw Error. Unlike NCCL's, a
@@ -11,6 +11,7 @@
 #include <nccl.h>
 #include <thread>
 
+#include "gradwire/cuda_averager.h"
 #include "gradwire/cuda_detail.h"
 #include "gradwire/error.h"
 
@@ -60,17 +61,7 @@ class NcclCommunicator final : public Nccl {
   void destroy() override { ncclCommDestroy(comm_); }
   void abort() override { ncclCommAbort(comm_); }
 
-  void run(const Call& call) const override {
-    const ncclDataType_t narrow = call.dtype == DType::bf16 ? ncclBfloat16 : ncclFloat16;
-    const ncclDataType_t type = call.dtype == DType::f32 ? ncclFloat32 : narrow;
-    const ncclRedOp_t op = call.reduction == Reduction::sum ? ncclSum : ncclAvg;
-    const auto reduce =
-        call.collective == Collective::all_reduce ? ncclAllReduce : ncclReduceScatter;
-    detail::check(call.collective == Collective::all_gather
-                      ? ncclAllGather(call.send, call.receive, call.count, type, comm_, call.stream)
-                      : reduce(call.send, call.receive, call.count, type, op, comm_, call.stream),
-                  comm_);
-  }
+  void run(const Call& call) const override { detail::check(start(call), comm_); }
 
   void group_start() const override { detail::check(ncclGroupStart(), comm_); }
   void group_end() const override { detail::check(ncclGroupEnd(), comm_); }
@@ -82,6 +73,28 @@ class NcclCommunicator final : public Nccl {
   }
 
  private:
+  ncclResult_t start(const Call& call) const {
+    const auto& [collective, send, receive, count, dtype, reduction, stream, root] = call;
+    const ncclDataType_t narrow = dtype == DType::bf16 ? ncclBfloat16 : ncclFloat16;
+    const ncclDataType_t wide = dtype == DType::f64 ? ncclFloat64 : ncclInt64;
+    const ncclDataType_t other = element_size(dtype) == 2 ? narrow : wide;
+    const ncclDataType_t type = dtype == DType::f32 ? ncclFloat32 : other;
+    const ncclRedOp_t sum = reduction == Reduction::sum ? ncclSum : ncclAvg;
+    const ncclRedOp_t op = reduction == Reduction::maximum ? ncclMax : sum;
+    switch (collective) {
+      case Collective::all_gather:
+        return ncclAllGather(send, receive, count, type, comm_, stream);
+      case Collective::reduce_scatter:
+        return ncclReduceScatter(send, receive, count, type, op, comm_, stream);
+      case Collective::reduce:
+        return ncclReduce(send, receive, count, type, op, root, comm_, stream);
+      case Collective::broadcast:
+        return ncclBroadcast(send, receive, count, type, root, comm_, stream);
+      default:
+        return ncclAllReduce(send, receive, count, type, op, comm_, stream);
+    }
+  }
+
   int ask(ncclResult_t (*function)(ncclComm_t, int*)) const {
     int answer = 0;
     detail::check(function(comm_, &answer), comm_);
@@ -174,6 +187,18 @@ class Overlap {
   detail::Handle handle_;
   int exceptions_ = std::uncaught_exceptions();
   bool is_open_ = true;
+};
+
+/// Averages a model's gradients under "dgc" or "topk", whose state stays on the GPU, or losslessly.
+/// cuda_averager.h has its calls. The communicator and the stream must outlive it, and it must end
+/// before `release`. Make no other gradwire::cuda call on the communicator during a step.
+class GradientAverager : public BasicAverager {
+ public:
+  /// Collective. All ranks throw if their arguments differ, or if one cannot run the kernels.
+  GradientAverager(ncclComm_t comm, cudaStream_t stream, std::string_view spec,
+                   std::vector<ParameterInfo> parameters)
+      : BasicAverager(detail::NcclCommunicator::handle_of(comm), stream, spec,
+                      std::move(parameters)) {}
 };
 
 inline Stats stats(ncclComm_t comm) {

@@ -23,8 +23,8 @@ struct Stats {
 
 namespace detail {
 
-enum class Collective : std::uint8_t { all_reduce, reduce_scatter, all_gather };
-enum class Reduction : std::uint8_t { sum, average };
+enum class Collective : std::uint8_t { all_reduce, reduce_scatter, all_gather, reduce, broadcast };
+enum class Reduction : std::uint8_t { sum, average, maximum };
 
 struct Call {
   Collective collective = Collective::all_reduce;
@@ -34,6 +34,7 @@ struct Call {
   DType dtype = DType::f32;
   Reduction reduction = Reduction::sum;
   CUstream_st* stream = nullptr;
+  int root = 0;
 };
 
 /// A communicator. The program compiles these calls, so the library needs no NCCL of its own.

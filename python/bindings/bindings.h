@@ -66,6 +66,7 @@ std::vector<BucketTensor> bucket_tensors(const GroupedShapes& shapes);
 Fields info_fields(const TensorInfo& info);
 
 Fields report_fields(const LossyReport& report);
+Fields exchange_fields(const ExchangeStats& stats);
 
 DecompressOptions decompress_options(std::uint64_t max_output, int threads);
 

@@ -4,6 +4,7 @@
 #include "bindings.h"
 #include "device/exchange.h"
 #include "device/planner.h"
+#include "device/sparse/bucket.h"
 #include "device/trials.h"
 
 namespace gradwire::python {
@@ -34,7 +35,16 @@ void bind_device_exchange(nb::module_& module) {
       .def_ro("gather", &Traffic::gather)
       .def_ro("has_repeated", &Traffic::has_repeated);
   nb::class_<Series>(module, "DeviceSeries").def(nb::init<>());
-  nb::class_<device::Exchange>(module, "DeviceExchange")
+  nb::class_<Schedule>(module, "DeviceSchedule")
+      .def_prop_ro("workspace_bytes", &Schedule::workspace_bytes)
+      .def(
+          "next",
+          [](Schedule& schedule, Address workspace, Address stream) {
+            return schedule.next(workspace, pointer_to(stream));
+          },
+          nb::call_guard<nb::gil_scoped_release>())
+      .def("check", &Schedule::check, nb::call_guard<nb::gil_scoped_release>());
+  nb::class_<device::Exchange, Schedule>(module, "DeviceExchange")
       .def(
           "__init__",
           [](device::Exchange* self, Device& gpu, Series& series, Operation operation,
@@ -55,15 +65,66 @@ void bind_device_exchange(nb::module_& module) {
             new (self) device::Exchange(gpu, series, request);
           },
           nb::keep_alive<1, 3>())
-      .def_prop_ro("workspace_bytes", &device::Exchange::workspace_bytes)
-      .def(
-          "next",
-          [](device::Exchange& exchange, Address workspace, Address stream) {
-            return exchange.next(workspace, pointer_to(stream));
-          },
-          nb::call_guard<nb::gil_scoped_release>())
-      .def("check", &device::Exchange::check)
       .def_prop_ro("traffic", &device::Exchange::traffic);
+}
+
+using DeviceElements = std::pair<device::Address, std::string_view>;
+
+device::sparse::Elements device_elements(const DeviceElements& elements) {
+  return {.address = elements.first, .dtype = parse_dtype(elements.second)};
+}
+
+void begin_sparse(device::sparse::Bucket& bucket, LossyState& state, const LossyBucket& plan,
+                  unsigned position, const DeviceElements& values,
+                  const std::vector<std::tuple<std::size_t, DeviceElements, bool>>& carried,
+                  std::optional<double> loss_scale, double factor, std::optional<double> keep,
+                  float learning_rate_ratio, unsigned number) {
+  device::sparse::BucketStep step{
+      .values = device_elements(values),
+      .loss_scale = loss_scale,
+      .factor = factor,
+      .facts = {.keep = keep, .learning_rate_ratio = learning_rate_ratio},
+      .number = number,
+  };
+  for (const auto& [tensor, mean, has_overflowed] : carried) {
+    step.carried.push_back(
+        {.tensor = tensor, .values = device_elements(mean), .has_overflowed = has_overflowed});
+  }
+  bucket.begin(state, plan, position, step);
+}
+
+void bind_sparse_bucket(nb::module_& module) {
+  using namespace nb::literals;
+  using device::sparse::Bucket;
+  using device::sparse::Memory;
+  /// Arrays share the memory with this, and may be freed on any thread without the GIL.
+  struct SharedMemory {
+    std::shared_ptr<Memory> memory;
+  };
+  module.attr("RESERVE_BYTES") = device::sparse::kReserveBytes;
+  module.def("why_not_on_device", &device::sparse::why_not_on_device);
+  nb::class_<SharedMemory>(module, "DeviceMemory")
+      .def("__init__", [](SharedMemory* self, device::Device& gpu, device::Address stream,
+                          std::size_t reserve_bytes) {
+        new (self)
+            SharedMemory{std::make_shared<Memory>(gpu, device::pointer_to(stream), reserve_bytes)};
+      });
+  nb::class_<Bucket, device::Schedule>(module, "SparseBucket")
+      .def("__init__",
+           [](Bucket* self, const SharedMemory& shared) { new (self) Bucket(shared.memory); })
+      .def("begin", &begin_sparse, "state"_a, "plan"_a, "position"_a, "values"_a, "carried"_a,
+           "loss_scale"_a.none(), "factor"_a, "keep"_a.none(), "learning_rate_ratio"_a, "number"_a,
+           nb::call_guard<nb::gil_scoped_release>())
+      .def("mean_norms", &Bucket::mean_norms)
+      .def_prop_ro("overflows", &Bucket::overflows)
+      .def_prop_ro("has_repeated", &Bucket::has_repeated)
+      .def("refusal",
+           [](const Bucket& bucket) -> std::optional<std::pair<int, std::string>> {
+             const std::optional<Error>& error = bucket.refusal();
+             if (!error) return std::nullopt;
+             return std::pair(static_cast<int>(error->kind()), error->what());
+           })
+      .def("stats", [](const Bucket& bucket) { return exchange_fields(bucket.stats()); });
 }
 
 void bind_device_planner(nb::module_& module) {
@@ -102,6 +163,7 @@ void bind_device(nb::module_& module) {
       [](int ordinal, Address stream) -> Device& { return open_gpu(ordinal, pointer_to(stream)); },
       nb::rv_policy::reference, nb::call_guard<nb::gil_scoped_release>());
   bind_device_exchange(module);
+  bind_sparse_bucket(module);
   bind_device_planner(module);
 }
 

@@ -137,8 +137,15 @@ Fields lossy_fields(const LossyBytes& lossy) {
   return fields;
 }
 
-Fields stats_fields(const Exchange& exchange) {
-  const ExchangeStats& stats = exchange.stats();
+Fields stats_fields(const Exchange& exchange) { return exchange_fields(exchange.stats()); }
+
+void cancel(Exchange& exchange, int kind, const std::string& message) {
+  exchange.cancel(static_cast<ErrorKind>(kind), message);
+}
+
+}  // namespace
+
+Fields exchange_fields(const ExchangeStats& stats) {
   Fields fields;
   fields["to_owners"] = way_fields(stats.to_owners);
   fields["from_owners"] = way_fields(stats.from_owners);
@@ -150,12 +157,6 @@ Fields stats_fields(const Exchange& exchange) {
   fields["decode_s"] = stats.decode_s;
   return fields;
 }
-
-void cancel(Exchange& exchange, int kind, const std::string& message) {
-  exchange.cancel(static_cast<ErrorKind>(kind), message);
-}
-
-}  // namespace
 
 std::vector<BucketTensor> bucket_tensors(const GroupedShapes& shapes) {
   std::vector<BucketTensor> tensors;

@@ -1,8 +1,4 @@
-#include <map>
-#include <mutex>
-
 #include "base/fail.h"
-#include "base/never_destroyed.h"
 #include "device/communicator.h"
 #include "device/message.h"
 
@@ -15,24 +11,6 @@ device::Device& gpu_with(const void* values, const void* message, CUstream_st* s
     fail(ErrorKind::invalid_argument, "the values and the message are on different GPUs");
   return device::open_gpu(ordinal, stream);
 }
-
-/// As in NCCL, one thread at a time uses a communicator.
-class Communicators {
- public:
-  static device::Communicator& of(detail::Handle handle) {
-    std::unique_ptr<device::Communicator>& entry = entry_of(handle.communicator);
-    if (!entry || !entry->is_original())
-      entry = std::make_unique<device::Communicator>(handle.wrap(handle.communicator));
-    return *entry;
-  }
-
-  static std::unique_ptr<device::Communicator>& entry_of(void* communicator) {
-    static std::mutex mutex;
-    static NeverDestroyed<std::map<void*, std::unique_ptr<device::Communicator>>> entries;
-    const std::scoped_lock lock(mutex);
-    return (*entries)[communicator];
-  }
-};
 
 }  // namespace
 
@@ -60,21 +38,21 @@ void decode(const void* message, std::size_t bytes, void* values, std::size_t co
 namespace detail {
 
 bool run(Handle handle, const std::optional<Call>& call) {
-  return Communicators::of(handle).run(call);
+  return device::Communicator::of(handle).run(call);
 }
 
-void begin_overlap(Handle handle) { Communicators::of(handle).begin_overlap(); }
+void begin_overlap(Handle handle) { device::Communicator::of(handle).begin_overlap(); }
 
 void end_overlap(Handle handle, bool completes) {
   // After an exception the communicator may be aborted, so NCCL is not asked about it.
-  if (const auto& entry = Communicators::entry_of(handle.communicator))
+  if (const auto& entry = device::Communicator::entry_of(handle.communicator))
     entry->end_overlap(completes);
 }
 
-Stats stats(Handle handle) { return Communicators::of(handle).stats(); }
+Stats stats(Handle handle) { return device::Communicator::of(handle).stats(); }
 
 void release(void* communicator) {
-  if (const auto entry = std::move(Communicators::entry_of(communicator))) entry->release();
+  if (const auto entry = std::move(device::Communicator::entry_of(communicator))) entry->release();
 }
 
 }  // namespace detail

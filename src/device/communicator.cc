@@ -5,6 +5,7 @@
 
 #include "base/environment.h"
 #include "base/fail.h"
+#include "base/never_destroyed.h"
 #include "gradwire/nodes.h"
 
 namespace gradwire::device {
@@ -49,8 +50,23 @@ void in_group(const cuda::detail::Nccl& nccl, const Calls& calls) {
 
 }  // namespace
 
+Communicator& Communicator::of(cuda::detail::Handle handle) {
+  std::unique_ptr<Communicator>& entry = entry_of(handle.communicator);
+  if (!entry || !entry->all_->is_original())
+    entry = std::make_unique<Communicator>(handle.wrap(handle.communicator));
+  return *entry;
+}
+
+std::unique_ptr<Communicator>& Communicator::entry_of(void* communicator) {
+  static std::mutex mutex;
+  static NeverDestroyed<std::map<void*, std::unique_ptr<Communicator>>> entries;
+  const std::scoped_lock lock(mutex);
+  return (*entries)[communicator];
+}
+
 Communicator::~Communicator() {
   if (workspace_) workspace_->move_to(nullptr);  // The program may have destroyed its stream.
+  if (numbers_) numbers_->move_to(nullptr);
   if (node_) node_->abort();
 }
 
@@ -109,14 +125,16 @@ std::string Communicator::set_up(Stream stream) {
     identities.push_back(each.identity);
   }
   workspace_.reset();
+  has_kernels_ = true;
   const std::vector<u32> nodes = find_nodes(identities);
   nodes_ = std::ranges::max(nodes) + 1;
-  node_size_ = static_cast<u32>(size) / nodes_;
+  const u32 node_size = static_cast<u32>(size) / nodes_;
   if (nodes_ == 1) return "all ranks are on one node";
   if (nodes_ > kMostParties) return formatted("there are more than {} nodes", kMostParties);
   for (u32 each = 0; each < size; ++each) {
-    if (nodes[each] != each / node_size_) return "the nodes are not equal runs of ranks";
+    if (nodes[each] != each / node_size) return "the nodes are not equal runs of ranks";
   }
+  node_size_ = node_size;
   node_index_ = nodes[rank];
   position_ = rank % node_size_;
   if (node_size_ > 1) node_ = all_->split(static_cast<int>(node_index_));
@@ -216,14 +234,14 @@ void Communicator::gather_in_node(const Call& call) const {
   });
 }
 
-void Communicator::queue(Exchange& exchange) {
+void Communicator::queue(Schedule& schedule) {
   if (workspace_) workspace_->move_to(stream_);
-  if (!workspace_ || workspace_->size() < exchange.workspace_bytes()) {
-    workspace_.emplace(*device_, exchange.workspace_bytes(), stream_);
+  if (!workspace_ || workspace_->size() < schedule.workspace_bytes()) {
+    workspace_.emplace(*device_, std::max(schedule.workspace_bytes(), kSlotsAt), stream_);
     device_->clear(workspace_->address(), workspace_->size(), stream_);
   }
   const Address workspace = workspace_->address();
-  while (const std::optional<Move> move = exchange.next(workspace, stream_)) {
+  while (const std::optional<Move> move = schedule.next(workspace, stream_)) {
     in_group(*all_, [&] {
       for (const PeerMove& peer : *move) {
         all_->send_and_receive(static_cast<int>(peer.party * node_size_ + position_),
@@ -254,15 +272,16 @@ void Communicator::wait() try {
 
 void Communicator::finish() {
   std::deque<OpenCall> calls = std::exchange(open_, {});
-  std::vector<Exchange*> unchecked;
+  std::vector<Exchange*> exchanges;
   for (OpenCall& open : calls) {
-    if (open.exchange) unchecked.push_back(&*open.exchange);
+    if (open.exchange) exchanges.push_back(&*open.exchange);
   }
-  const std::vector<Exchange*> exchanges = unchecked;
+  std::vector<Schedule*> unchecked = std::exchange(added_, {});
+  unchecked.insert(unchecked.end(), exchanges.begin(), exchanges.end());
   while (!unchecked.empty()) {
     wait();
-    std::erase_if(unchecked, [](Exchange* exchange) { return exchange->check(); });
-    for (Exchange* const exchange : unchecked) queue(*exchange);
+    std::erase_if(unchecked, [](Schedule* schedule) { return schedule->check(); });
+    for (Schedule* const schedule : unchecked) queue(*schedule);
   }
   for (const OpenCall& open : calls) gather_in_node(open.call);
   for (const Exchange* const exchange : exchanges) {
@@ -276,14 +295,71 @@ void Communicator::finish() {
   }
 }
 
-void Communicator::begin_overlap() {
+void Communicator::begin_overlap(std::optional<Stream> stream) {
   if (std::exchange(is_overlapping_, true))
     fail(ErrorKind::invalid_argument, "this communicator has an open Overlap already");
+  stream_ = stream.value_or(stream_);
 }
 
 void Communicator::end_overlap(bool completes) {
   is_overlapping_ = false;
-  completes ? finish() : open_.clear();
+  if (completes) finish();
+  open_.clear();
+  added_.clear();
+}
+
+std::vector<u32> Communicator::connect(Stream stream) {
+  device_ = &gpu_memory(all_->gpu());
+  if (!is_set_up_ && !is_disabled()) {
+    stats_.why_plain = set_up(stream);
+    is_set_up_ = true;
+  }
+  if (is_set_up_ && !has_kernels_) fail(ErrorKind::unsupported, "{}", stats_.why_plain);
+  std::vector<u32> parties(static_cast<std::size_t>(all_->size()));
+  for (u32 rank = 0; rank < parties.size(); ++rank) parties[rank] = rank / node_size_;
+  if (is_set_up_ && parties.back() >= kMostParties)
+    fail(ErrorKind::unsupported, "an averager takes at most {} equal nodes", kMostParties);
+  return parties;
+}
+
+void Communicator::run_or_leave(const Call& call, bool may_code) {
+  if (!run(may_code && is_coded(call.dtype) ? std::optional(call) : std::nullopt)) all_->run(call);
+}
+
+void Communicator::run_in_node(std::span<const Call> calls) const {
+  if (!node_) return;
+  in_group(*node_, [&] {
+    for (const Call& call : calls) node_->run(call);
+  });
+}
+
+void Communicator::add(Schedule& schedule) {
+  if (has_failed_) fail(ErrorKind::transport, "gradwire::cuda: this communicator has failed");
+  queue(schedule);
+  added_.push_back(&schedule);
+}
+
+void Communicator::maximum(std::span<std::int64_t> numbers, Stream stream) {
+  stream_ = stream;
+  if (numbers_) numbers_->move_to(stream);
+  if (!numbers_ || numbers_->size() < numbers.size_bytes())
+    numbers_.emplace(*device_, numbers.size_bytes(), stream);
+  const Address shared = numbers_->address();
+  const std::span pinned = device_->take_pinned<std::int64_t>(numbers.size());
+  std::ranges::copy(numbers, pinned.begin());
+  device_->copy(shared, address_of(pinned.data()), pinned.size_bytes(), stream);
+  all_->run({
+      .send = pointer_to(shared),
+      .receive = pointer_to(shared),
+      .count = numbers.size(),
+      .dtype = DType::i64,
+      .reduction = Reduction::maximum,
+      .stream = static_cast<CUstream_st*>(stream),
+  });
+  device_->copy(address_of(pinned.data()), shared, pinned.size_bytes(), stream);
+  wait();
+  std::ranges::copy(pinned, numbers.begin());
+  device_->give_back(pinned);
 }
 
 }  // namespace gradwire::device

@@ -24,15 +24,33 @@ class Communicator {
   Communicator& operator=(Communicator&&) = delete;
   ~Communicator();
 
-  bool is_original() const { return all_->is_original(); }
+  /// As in NCCL, one thread at a time uses a communicator.
+  static Communicator& of(cuda::detail::Handle handle);
+  static std::unique_ptr<Communicator>& entry_of(void* communicator);
+
   const cuda::Stats& stats() const { return stats_; }
 
   /// Returns false if NCCL is to make the call.
   bool run(const std::optional<Call>& call);
-  void begin_overlap();
+  void begin_overlap(std::optional<Stream> stream = {});
   void end_overlap(bool completes);
   /// All ranks call it. Without that, the node's communicator is aborted, which waits for no rank.
   void release();
+
+  // These serve an averager.
+  /// Sets up, and returns each rank's party: its node, unless the calls are left to NCCL because of
+  /// the nodes. Throws Error(unsupported) on all ranks if one has no kernels.
+  std::vector<u32> connect(Stream stream);
+  Device& device() const { return *device_; }
+  u32 rank() const { return static_cast<u32>(all_->rank()); }
+  u32 position() const { return position_; }
+  u32 next_number() { return exchanges_++; }
+  void run_or_leave(const Call& call, bool may_code);
+  void run_in_node(std::span<const Call> calls) const;
+  /// Queues it within an overlap, which it must outlive.
+  void add(Schedule& schedule);
+  /// Takes the largest of all ranks' numbers at each position, and waits.
+  void maximum(std::span<std::int64_t> numbers, Stream stream);
 
  private:
   struct OpenCall {
@@ -48,13 +66,14 @@ class Communicator {
   Request sum_in_node(OpenCall& open);
   void gather_in_node(const Call& call) const;
   Series& series_of(const Call& call);
-  void queue(Exchange& exchange);
+  void queue(Schedule& schedule);
   void wait();
   void finish();
 
   std::unique_ptr<Nccl> all_;
   std::unique_ptr<Nccl> node_;
   bool is_set_up_ = false;
+  bool has_kernels_ = false;
   bool has_failed_ = false;
   Device* device_ = nullptr;
   u32 node_size_ = 1;
@@ -66,6 +85,8 @@ class Communicator {
   std::optional<DeviceBuffer> workspace_;
   std::map<SeriesKey, Series> series_;
   std::deque<OpenCall> open_;
+  std::vector<Schedule*> added_;
+  std::optional<DeviceBuffer> numbers_;
   bool is_overlapping_ = false;
   u32 exchanges_ = 0;
   cuda::Stats stats_;

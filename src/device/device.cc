@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <cstring>
 #include <string>
 
 namespace gradwire::device {
@@ -11,8 +12,8 @@ std::string kernel_name(const char* job, const Batch& batch) {
   return job + std::string(dtype_name(static_cast<DType>(batch.dtype)));
 }
 
-std::size_t size_class(std::size_t count) {
-  return std::bit_width(std::max<std::size_t>(count, 1) - 1);
+std::size_t size_class(std::size_t bytes) {
+  return std::bit_width(std::max<std::size_t>(bytes, 8) - 1);
 }
 
 }  // namespace
@@ -31,27 +32,24 @@ void Device::launch(const AddLaunch& arguments, Stream stream) {
   run(kernel_name("add_", arguments.batch), arguments.batch.pieces.tiles(), &arguments, stream);
 }
 
-std::span<Finding> Device::take_findings(std::size_t count) {
-  constexpr std::size_t kLeastBlock = 4096;
+void* Device::take_pinned_bytes(std::size_t bytes) {
+  constexpr std::size_t kLeastBlock = 32768;
   const std::scoped_lock lock(mutex_);
-  const std::size_t logarithm = size_class(count);
-  free_findings_.resize(std::max(free_findings_.size(), logarithm + 1));
-  std::vector<Finding*>& unused = free_findings_[logarithm];
+  std::vector<void*>& unused = free_pinned_[size_class(bytes)];
   if (unused.empty()) {
-    const std::size_t each = std::size_t{1} << logarithm;
+    const std::size_t each = std::size_t{1} << size_class(bytes);
     const std::size_t total = std::max(each, kLeastBlock);
-    auto* const block = static_cast<Finding*>(allocate_pinned(total * sizeof(Finding)));
+    auto* const block = static_cast<u8*>(allocate_pinned(total));
     for (std::size_t at = 0; at < total; at += each) unused.push_back(block + at);
   }
-  const std::span findings(unused.back(), count);
+  void* const taken = std::memset(unused.back(), 0, bytes);
   unused.pop_back();
-  std::ranges::fill(findings, Finding{});
-  return findings;
+  return taken;
 }
 
-void Device::give_back(std::span<Finding> findings) {
+void Device::give_back(void* pinned, std::size_t bytes) {
   const std::scoped_lock lock(mutex_);
-  free_findings_[size_class(findings.size())].push_back(findings.data());
+  if (pinned != nullptr) free_pinned_[size_class(bytes)].push_back(pinned);
 }
 
 }  // namespace gradwire::device

@@ -1,6 +1,7 @@
 // What the host asks of a device. A GPU implements it, and so do the tests' fibers.
 #pragma once
 
+#include <array>
 #include <mutex>
 #include <span>
 #include <string_view>
@@ -46,28 +47,39 @@ class Device {
   void launch(const AddLaunch& arguments, Stream stream);
 
   /// Returns zeros in pinned memory. They may be given back once no kernel is left to write them.
-  std::span<Finding> take_findings(std::size_t count);
-  void give_back(std::span<Finding> findings);
+  template <class T>
+  std::span<T> take_pinned(std::size_t count) {
+    return {static_cast<T*>(take_pinned_bytes(count * sizeof(T))), count};
+  }
+  template <class T>
+  void give_back(std::span<T> pinned) {
+    give_back(pinned.data(), pinned.size_bytes());
+  }
+
+  /// `kernel` is a name in GRADWIRE_EACH_KERNEL.
+  virtual void run(std::string_view kernel, u32 blocks, const void* arguments, Stream stream) = 0;
 
   virtual Address allocate(std::size_t bytes, Stream stream) = 0;
   virtual void free(Address memory, Stream stream) noexcept = 0;
   /// Either side may be the host's memory, which is then valid until `wait` has returned.
   virtual void copy(Address to, Address from, std::size_t bytes, Stream stream) = 0;
-  virtual void clear(Address memory, std::size_t bytes, Stream stream) = 0;
+  virtual void fill(Address memory, u8 byte, std::size_t bytes, Stream stream) = 0;
+  void clear(Address memory, std::size_t bytes, Stream stream) { fill(memory, 0, bytes, stream); }
   virtual bool is_idle(Stream stream) = 0;
   virtual void wait(Stream stream) = 0;
   /// Tells whether the stream is recording a CUDA graph.
   virtual bool is_capturing(Stream stream) = 0;
 
  protected:
-  /// `kernel` is a name in GRADWIRE_EACH_KERNEL.
-  virtual void run(std::string_view kernel, u32 blocks, const void* arguments, Stream stream) = 0;
   /// It stays as long as the device, since freeing it would wait for all streams.
   virtual void* allocate_pinned(std::size_t bytes) = 0;
 
  private:
+  void* take_pinned_bytes(std::size_t bytes);
+  void give_back(void* pinned, std::size_t bytes);
+
   std::mutex mutex_;
-  std::vector<std::vector<Finding*>> free_findings_;  // by the logarithm of their number
+  std::array<std::vector<void*>, 64> free_pinned_;  // by the logarithm of their size
 };
 
 /// Device memory for use on one stream.

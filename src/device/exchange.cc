@@ -5,13 +5,6 @@
 #include "base/fail.h"
 
 namespace gradwire::device {
-namespace {
-
-/// NCCL copies aligned buffers fastest.
-constexpr u32 kSlotAlignment = 256;
-constexpr std::size_t kSlotsAt = divide_up(sizeof(Counters), kSlotAlignment) * kSlotAlignment;
-
-}  // namespace
 
 Exchange::Exchange(Device& device, Series& series, const Request& request)
     : device_(&device), series_(&series), request_(request) {
@@ -32,7 +25,7 @@ Exchange::Exchange(Device& device, Series& series, const Request& request)
       capacities_[i] =
           static_cast<u32>(smaller<u64>(series.forecasts[i].capacity(raw_words), slot_words_));
   }
-  findings_ = device.take_findings(capacities_.size());
+  findings_ = device.take_pinned<Finding>(capacities_.size());
 }
 
 Exchange::~Exchange() {
@@ -102,6 +95,7 @@ Batch Exchange::batch(const Phase& phase, Address workspace, bool is_received) c
       .findings = address_of(&findings_[message]),
       .serial = (request_.number << 14U) + (position << 2U) + static_cast<u32>(phase.state),
       .dtype = static_cast<u32>(request_.dtype),
+      .lacks = request_.lacks,
   };
 }
 

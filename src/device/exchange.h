@@ -17,6 +17,12 @@
 
 namespace gradwire::device {
 
+/// NCCL copies aligned buffers fastest.
+inline constexpr u32 kSlotAlignment = 256;
+/// Only the bytes of a workspace before this must be left alone between exchanges.
+inline constexpr std::size_t kSlotsAt =
+    divide_up(sizeof(Counters), kSlotAlignment) * kSlotAlignment;
+
 enum class Operation : u8 { all_reduce, reduce_scatter, all_gather };
 
 /// All parties must give the same one, apart from the addresses and `party`.
@@ -32,6 +38,7 @@ struct Request {
   SumRule rule = {.ring_chunk = 0, .before = 1, .after = 1, .divides = 0};
   u32 number = 0;  ///< differs from that of the other recent exchanges in the workspace
   std::size_t most_workspace_bytes = std::size_t{192} << 20U;  ///< Larger buffers go in slices.
+  Address lacks = 0;  ///< It tells later kernels whether the attempt has failed; see Batch.
 };
 
 /// Bytes of the workspace that go to one other party, and that come from it.
@@ -59,7 +66,28 @@ struct Series {
   std::vector<Forecast> forecasts;
 };
 
-class Exchange {
+/// The kernels and moves of one collective.
+class Schedule {
+ public:
+  Schedule() = default;
+  Schedule(const Schedule&) = delete;
+  Schedule& operator=(const Schedule&) = delete;
+  Schedule(Schedule&&) = delete;
+  Schedule& operator=(Schedule&&) = delete;
+  virtual ~Schedule() = default;
+
+  /// A workspace is zero at first, and then serves any schedules on one stream, one after another.
+  virtual std::size_t workspace_bytes() const = 0;
+
+  /// Queues the kernels up to the next move. Without one, the attempt is queued whole.
+  virtual std::optional<Move> next(Address workspace, Stream stream) = 0;
+
+  /// Call it once the stream has run an attempt. It gives the same answer on all parties: false if
+  /// there must be another attempt. Throws Error(corrupt) if a message is damaged or has not come.
+  virtual bool check() = 0;
+};
+
+class Exchange final : public Schedule {
  public:
   /// The series must outlive it. Throws Error(invalid_argument).
   Exchange(Device& device, Series& series, const Request& request);
@@ -67,17 +95,11 @@ class Exchange {
   Exchange& operator=(const Exchange&) = delete;
   Exchange(Exchange&&) = delete;
   Exchange& operator=(Exchange&&) = delete;
-  ~Exchange();
+  ~Exchange() override;
 
-  /// A workspace is zero at first, and then serves any exchanges on one stream, one after another.
-  std::size_t workspace_bytes() const;
-
-  /// Queues the kernels up to the next move. Without one, the attempt is queued whole.
-  std::optional<Move> next(Address workspace, Stream stream);
-
-  /// Call it once the stream has run an attempt. It gives the same answer on all parties: false if
-  /// there must be another attempt. Throws Error(corrupt) if a message is damaged or has not come.
-  bool check();
+  std::size_t workspace_bytes() const override;
+  std::optional<Move> next(Address workspace, Stream stream) override;
+  bool check() override;
 
   const Traffic& traffic() const { return traffic_; }
 

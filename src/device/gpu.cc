@@ -126,9 +126,9 @@ class Gpu final : public Device {
     copy_(to, from, bytes, stream);
   }
 
-  void clear(Address memory, std::size_t bytes, Stream stream) override {
+  void fill(Address memory, u8 byte, std::size_t bytes, Stream stream) override {
     const Current current(*this);
-    fill_(memory, 0, bytes, stream);
+    fill_(memory, byte, bytes, stream);
   }
 
   bool is_idle(Stream stream) override {
@@ -151,12 +151,12 @@ class Gpu final : public Device {
     return status != 0;
   }
 
- protected:
   void run(std::string_view kernel, u32 blocks, const void* arguments, Stream stream) override {
     const Current current(*this);
     launch_(kernels_.at(kernel), blocks, 1, 1, kLanes, 1, 1, 0, stream, &arguments, nullptr);
   }
 
+ protected:
   void* allocate_pinned(std::size_t bytes) override {
     const Current current(*this);
     void* memory = nullptr;

@@ -1,6 +1,9 @@
 // The only file that nvcc compiles: simt.h's functions for a GPU, and the kernels' entry points.
 #include "device/codec/kernels.h"
 #include "device/kernel_list.h"
+#include "device/sparse/mean_kernels.h"
+#include "device/sparse/selection_kernels.h"
+#include "device/sparse/state_kernels.h"
 
 namespace gradwire::device {
 namespace simt {
@@ -27,7 +30,10 @@ GRADWIRE_PRIMITIVE u32 most(u32 value) { return __reduce_max_sync(kAllLanes, val
 GRADWIRE_PRIMITIVE u64 atomic_add(u64* to, u64 value) {
   return atomicAdd(reinterpret_cast<unsigned long long*>(to), value);
 }
+GRADWIRE_PRIMITIVE u32 atomic_add(u32* to, u32 value) { return atomicAdd(to, value); }
 GRADWIRE_PRIMITIVE void atomic_or(u32* to, u32 value) { atomicOr(to, value); }
+GRADWIRE_PRIMITIVE void atomic_max(u32* to, u32 value) { atomicMax(to, value); }
+GRADWIRE_PRIMITIVE void fence() { __threadfence(); }
 GRADWIRE_PRIMITIVE void prefetch(const void* address) {
   asm volatile("prefetch.global.L2 [%0];" ::"l"(__cvta_generic_to_global(address)));
 }

@@ -26,7 +26,7 @@ MessageCoder::MessageCoder(Device& device, DType dtype, u64 count, Stream stream
       count_(count),
       stream_(stream),
       bound_(message_bound(dtype, count)),
-      finding_(device.take_findings(1)) {}
+      finding_(device.take_pinned<Finding>(1)) {}
 
 MessageCoder::~MessageCoder() {
   if (!is_queued_) device_->give_back(finding_);
@@ -43,6 +43,7 @@ Batch MessageCoder::batch(Address values, Address message, std::size_t bytes) {
       .findings = address_of(finding_.data()),
       .serial = 0,
       .dtype = static_cast<u32>(dtype_),
+      .lacks = 0,
   };
 }
 

@@ -62,7 +62,11 @@ GRADWIRE_PRIMITIVE u32 most(u32 value);
 
 /// Returns the earlier value.
 GRADWIRE_PRIMITIVE u64 atomic_add(u64* to, u64 value);
+GRADWIRE_PRIMITIVE u32 atomic_add(u32* to, u32 value);
 GRADWIRE_PRIMITIVE void atomic_or(u32* to, u32 value);
+GRADWIRE_PRIMITIVE void atomic_max(u32* to, u32 value);
+/// Other blocks see this lane's earlier writes before its later ones.
+GRADWIRE_PRIMITIVE void fence();
 /// Begins to load 128 bytes into the L2 cache.
 GRADWIRE_PRIMITIVE void prefetch(const void* address);
 
@@ -95,6 +99,12 @@ GRADWIRE_DEVICE T* at(Address address) {
 template <class T>
 GRADWIRE_DEVICE T& shared(u32 place) {
   return *static_cast<T*>(shared_memory_at(place));
+}
+
+/// Reads what another block of the same launch may have written.
+template <class T>
+GRADWIRE_DEVICE T fresh(const T& value) {
+  return *static_cast<const volatile T*>(&value);
 }
 
 GRADWIRE_DEVICE bool any(bool vote) { return ballot(vote) != 0; }

@@ -91,9 +91,13 @@ void check_options(const FeedbackOptions& options) {
   if (options.world == 0) fail(kInvalid, "feedback: world must be at least 1");
 }
 
-float clip_factor(const FeedbackOptions& options, double norm) noexcept {
+double clip_limit(const FeedbackOptions& options) noexcept {
   // The paper bounds a rank's term of the mean, the gradient over `world`, by clip / sqrt(world).
-  const double limit = options.clip_norm * std::sqrt(static_cast<double>(options.world));
+  return options.clip_norm * std::sqrt(static_cast<double>(options.world));
+}
+
+float clip_factor(const FeedbackOptions& options, double norm) noexcept {
+  const double limit = clip_limit(options);
   return limit > 0 && norm > limit && std::isfinite(norm) ? static_cast<float>(limit / norm) : 1;
 }
 
@@ -122,6 +126,21 @@ Factors Feedback::factors(const StepOptions& step) const noexcept {
   return factors;
 }
 
+bool Feedback::needs_momentum() const noexcept {
+  if (options_.kind != FeedbackKind::dgc) return false;
+  return adjustment_.momentum ? *adjustment_.momentum > 0
+                              : options_.momentum > 0 || options_.takes_momentum;
+}
+
+Feedback::Places Feedback::place_on(const std::shared_ptr<DeviceMemory>& memory) {
+  is_edited_ = true;
+  if (!needs_momentum()) momentum_ = StateArray();
+  return {
+      .residual = residual_.place_on(memory, padded()),
+      .momentum = needs_momentum() ? momentum_.place_on(memory, padded()) : 0,
+  };
+}
+
 Factors Feedback::prepare(const Gradient& gradient, std::size_t first, const StepOptions& step) {
   if (first > elements_ || size_of(gradient) > elements_ - first)
     fail(kInvalid, "feedback of '{}': a gradient up to element {}, but the parameter has {}", name_,
@@ -133,10 +152,8 @@ Factors Feedback::prepare(const Gradient& gradient, std::size_t first, const Ste
     fail(kInvalid, "feedback of '{}': gradient_norm must be finite and at least 0, not {}", name_,
          step.gradient_norm.value_or(0));
   const bool is_dgc = options_.kind == FeedbackKind::dgc;
-  const bool has_momentum = adjustment_.momentum ? *adjustment_.momentum > 0
-                                                 : options_.momentum > 0 || options_.takes_momentum;
   residual_.create(padded());
-  if (is_dgc && has_momentum) {
+  if (needs_momentum()) {
     momentum_.create(padded());
   } else {
     momentum_ = StateArray();

@@ -31,6 +31,8 @@ struct FeedbackOptions {
 /// Throws invalid_argument and names the option.
 void check_options(const FeedbackOptions& options);
 
+/// The norm to which `clip_norm` limits a rank's gradient, or 0.
+double clip_limit(const FeedbackOptions& options) noexcept;
 /// The factor that brings a gradient of this norm down to the limit of `clip_norm`. It is 1 without
 /// a limit, below it, and for a norm that is not finite.
 float clip_factor(const FeedbackOptions& options, double norm) noexcept;
@@ -70,6 +72,12 @@ class Feedback {
   bool can_add(const Gradient& gradient, const StepOptions& step = {});
   static constexpr std::size_t kBlockValues = 16384;
 
+  /// Where a device finds the arrays. It adds the gradient and subtracts what is sent by itself.
+  struct Places {
+    StateArray::Address residual = 0, momentum = 0;
+  };
+  Places place_on(const std::shared_ptr<DeviceMemory>& memory);
+
   /// Subtracts what receivers have decoded. Threads may subtract different ranges at once.
   void subtract(std::size_t first, std::span<const float> decoded);
   /// The same for single elements. `masks` also clears their momentum.
@@ -104,11 +112,12 @@ class Feedback {
   const FeedbackOptions& options() const noexcept { return options_; }
   std::size_t elements() const noexcept { return elements_; }
   std::size_t lines() const noexcept { return padded() / kLineValues; }
-
- private:
   std::size_t padded() const noexcept {
     return (elements_ + kGroupValues - 1) / kGroupValues * kGroupValues;
   }
+
+ private:
+  bool needs_momentum() const noexcept;
   std::span<const float> view(const StateArray& array) const {
     return array.values().first(array.empty() ? 0 : elements_);
   }

@@ -152,6 +152,8 @@ exchange::ExchangeFactory plan_with_exempt(LossyMethod& method,
   };
   // A few biases are not worth the latency of another round.
   const bool is_worth = exempt >= 4096 && 16 * exempt > total;
+  for (std::size_t i = 0; i < groups.size(); ++i)
+    layout.tensors[i].coder->set_rounds_sum(is_worth && groups[i] == 1);
   return [lossless, start = method.pipeline().start,
           lossy = is_worth ? plan_mixed(layout, groups, plan_group, /*reports_groups=*/false)
                            : method.plan(layout)](const exchange::LossyCall& call) {

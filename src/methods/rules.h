@@ -31,6 +31,9 @@ class MethodRules {
     const std::string& spec = methods_[rule_of(name)].canonical;
     return spec.starts_with("lossless") || spec.starts_with("dhuff") || spec.starts_with("hhuff");
   }
+  /// The number of a tensor's line, which is 0 for the default.
+  std::size_t rule_of(std::string_view name) const;
+  std::span<const ParsedMethod> methods() const noexcept { return methods_; }
   /// The spec that a tensor uses at present.
   std::string spec_of(const TensorCoder& coder) const;
 
@@ -41,8 +44,6 @@ class MethodRules {
   exchange::ExchangeFactory plan(const exchange::LossyLayout& layout);
 
  private:
-  std::size_t rule_of(std::string_view name) const;
-
   Defaults defaults_;
   std::string canonical_;
   std::vector<ParsedMethod> methods_;

@@ -27,18 +27,19 @@ class FiberDevice final : public gradwire::device::Device {
   void copy(Address to, Address from, std::size_t bytes, Stream /*stream*/) override {
     std::memcpy(gradwire::device::pointer_to(to), gradwire::device::pointer_to(from), bytes);
   }
-  void clear(Address memory, std::size_t bytes, Stream /*stream*/) override {
-    std::memset(gradwire::device::pointer_to(memory), 0, bytes);
+  void fill(Address memory, std::uint8_t byte, std::size_t bytes, Stream /*stream*/) override {
+    std::memset(gradwire::device::pointer_to(memory), byte, bytes);
   }
   bool is_idle(Stream /*stream*/) override { return true; }
   void wait(Stream /*stream*/) override {}
   bool is_capturing(Stream /*stream*/) override { return false; }
 
- protected:
   void run(std::string_view kernel, std::uint32_t blocks, const void* arguments,
            Stream /*stream*/) override {
     prepare(kernel, blocks, arguments, ++launches_)();
   }
+
+ protected:
   void* allocate_pinned(std::size_t bytes) override { return pinned_.emplace_back(bytes).data(); }
 
  private:

@@ -14,6 +14,9 @@
 #include "cuda/runtime/pointer.h"
 #include "device/codec/kernels.h"
 #include "device/kernel_list.h"
+#include "device/sparse/mean_kernels.h"
+#include "device/sparse/selection_kernels.h"
+#include "device/sparse/state_kernels.h"
 #include "simt/fibers.h"
 
 namespace simt_on_cpu {
@@ -37,7 +40,7 @@ void run_grid(const typename Kernel::Launch& launch, std::uint32_t blocks, std::
   std::ranges::shuffle(order, random);
   const auto memory = std::make_unique<typename Kernel::Memory>();
   for (const std::uint32_t block : order) {
-    std::memset(memory.get(), static_cast<int>(random() % 256), sizeof *memory);
+    std::memset(static_cast<void*>(memory.get()), static_cast<int>(random() % 256), sizeof *memory);
     running_block() = {.index = block, .shared = reinterpret_cast<char*>(memory.get())};
     run_warp(static_cast<std::uint32_t>(random()), [&] { Kernel::run(launch, *memory); });
   }
@@ -87,7 +90,10 @@ u32 least(u32 value) { return std::ranges::min(meet('<', value)); }
 u32 most(u32 value) { return std::ranges::max(meet('>', value)); }
 
 u64 atomic_add(u64* to, u64 value) { return std::exchange(*to, *to + value); }
+u32 atomic_add(u32* to, u32 value) { return std::exchange(*to, *to + value); }
 void atomic_or(u32* to, u32 value) { *to |= value; }
+void atomic_max(u32* to, u32 value) { *to = std::max(*to, value); }
+void fence() {}
 /// Reading the byte lets a sanitizer check the address.
 void prefetch(const void* address) {
   [[maybe_unused]] const u8 byte = *static_cast<const volatile u8*>(address);

@@ -17,6 +17,10 @@ GRADWIRE_DEVICE TileValues<Type> tile_values(const Batch& batch, u32 party, u32 
   };
 }
 
+GRADWIRE_DEVICE void note_lack(const Batch& batch) {
+  if (batch.lacks != 0) *simt::at<u32>(batch.lacks) = 1;
+}
+
 template <class Type>
 struct EncodeKernel {
   using Launch = EncodeLaunch;
@@ -61,6 +65,7 @@ struct EncodeKernel {
       reinterpret_cast<u32*>(header + 1)[tiles] = 0;
     const u16 is_cut = words > launch.capacities[slot] ? 1 : 0;
     simt::at<Finding>(batch.findings)[slot] = {.words = words, .is_cut = is_cut, .is_damaged = 0};
+    if (is_cut != 0) note_lack(batch);
 
     Counters& counters = *simt::at<Counters>(launch.counters);
     const u64 own = u64{is_cut} << 32U | 1U;
@@ -87,6 +92,7 @@ GRADWIRE_DEVICE u32 usable_words(const Batch& batch, u32 slot, bool reports) {
     Finding& finding = simt::at<Finding>(batch.findings)[slot];
     finding.words = words;
     finding.is_cut = header.is_cut;
+    if (words == 0 || header.is_cut != 0) note_lack(batch);
   }
   return header.is_cut == 0 ? words : 0;
 }

@@ -60,6 +60,7 @@ struct Batch {
   Address findings;  ///< one for each slot
   u32 serial;
   u32 dtype;
+  Address lacks;  ///< If it is not 0, the word there becomes 1 once a message is not whole.
 };
 
 /// It has a block for each tile of each slot.

@@ -60,13 +60,27 @@ TensorCoder::TensorCoder(Pipeline pipeline, std::string name, std::vector<std::u
 
 // --- a step ------------------------------------------------------------------------------------
 
+feedback::StepOptions TensorCoder::options_of(const CoderStep& step) const noexcept {
+  feedback::StepOptions options = step.feedback;
+  if (pipeline_.on_delay == OnDelay::compensate) options.delay = static_cast<float>(delay(step));
+  return options;
+}
+
+feedback::Factors TensorCoder::begin_on_device(const CoderStep& step) {
+  if (sidco_before_ && !feedback_before_) feedback_before_ = feedback_;
+  return feedback_.factors(options_of(step));
+}
+
+void TensorCoder::note_next_momentum(const std::shared_ptr<feedback::StateArray>& next) {
+  defer([next](TensorCoder& coder) { std::swap(coder.mean_momentum_, *next); });
+}
+
 bool TensorCoder::add(Gradient gradient, std::size_t first, const CoderStep& step,
                       std::span<std::uint8_t> spent) {
   // One pass serves the spike guard, clipping and the check for values that are not finite.
   if (spike_guard_.is_watching() || (pipeline_.clips() && !step.feedback.gradient_norm))
     gradient.squares = squared_norm(gradient);
-  feedback::StepOptions options = step.feedback;
-  if (pipeline_.on_delay == OnDelay::compensate) options.delay = static_cast<float>(delay(step));
+  const feedback::StepOptions options = options_of(step);
   if (pipeline_.non_finite == NonFinite::pass && !feedback_.can_add(gradient, options))
     return false;
   if (sidco_before_ && !feedback_before_) {
@@ -168,15 +182,12 @@ void TensorCoder::note_sent(std::size_t first, std::span<const float> decoded) {
 std::shared_ptr<const Selected> TensorCoder::note_sent(std::span<const std::uint32_t> indices,
                                                        std::span<const float> decoded) {
   if (!has_feedback()) return nullptr;
-  // Under `min_count` elements are sent so often that masking would remove most of their momentum.
-  const double kept = pipeline_.keep.value_or(1) * static_cast<double>(slice_.total);
-  const bool masks = pipeline_.masks_momentum && kept >= static_cast<double>(pipeline_.min_count);
   const auto sent = std::make_shared<const Selected>(Selected{
       .all = false,
       .indices = {indices.begin(), indices.end()},
       .values = {decoded.begin(), decoded.end()},
   });
-  defer([masks, sent](TensorCoder& coder) {
+  defer([masks = masks(), sent](TensorCoder& coder) {
     coder.feedback_.subtract(sent->indices, sent->values, masks);
   });
   return sent;
@@ -219,6 +230,12 @@ void TensorCoder::adjust(const LossyAdjustment& adjustment) {
   });
   sidco_before_ = adjustment.may_be_undone ? std::optional(sidco_) : std::nullopt;
   feedback_before_.reset();
+}
+
+bool TensorCoder::masks() const noexcept {
+  // Under `min_count` elements are sent so often that masking would remove most of their momentum.
+  const double kept = pipeline_.keep.value_or(1) * static_cast<double>(slice_.total);
+  return pipeline_.masks_momentum && kept >= static_cast<double>(pipeline_.min_count);
 }
 
 std::size_t TensorCoder::asked_of_whole(const CoderStep& step) const noexcept {
@@ -310,6 +327,7 @@ void TensorCoder::load(ByteSpan bytes) {
   const auto sized = [&in](const char* field) { return in.bytes(field, in.varint(field)); };
   TensorCoder fresh = empty_copy();
   fresh.discard();
+  fresh.rounds_sum_ = rounds_sum_;
   fresh.feedback_.load(sized("feedback"));
   fresh.sidco_ = read_sidco(in);
   fresh.mean_momentum_ = read_array(in, "momentum", elements());

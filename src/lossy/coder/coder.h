@@ -93,6 +93,13 @@ class TensorCoder {
   /// Notes the values that a range of `mean_residual` or `mean_momentum` has after `commit`.
   void note_next(LossyArray kind, std::size_t first, std::vector<float> values);
 
+  /// In place of steps 1 to 3, for a device that subtracts at once what it sends. Returns the
+  /// factors before clipping. After a failure or an overflow, the caller must restore the state.
+  feedback::Factors begin_on_device(const CoderStep& step);
+  /// Notes that `mean_momentum` and this array change places at `commit`.
+  void note_next_momentum(const std::shared_ptr<feedback::StateArray>& next);
+  feedback::StateArray& mean_momentum() noexcept { return mean_momentum_; }
+
   void commit();
   void discard() noexcept;
   /// Discards, and takes the gradient out again. See LossyAdjustment::may_be_undone.
@@ -107,6 +114,11 @@ class TensorCoder {
   /// The mean is delivered times this factor, which no part of the state depends on.
   float mean_factor() const noexcept { return mean_factor_; }
   void set_mean_factor(float factor) noexcept { mean_factor_ = factor; }
+  /// Whether sending an element clears its momentum.
+  bool masks() const noexcept;
+  /// Whether an exact tensor's sum is rounded to its dtype, as a lossless all-reduce does.
+  bool rounds_sum() const noexcept { return rounds_sum_; }
+  void set_rounds_sum(bool rounds) noexcept { rounds_sum_ = rounds; }
   /// Whether the tensor is sent losslessly in all steps, or in this one.
   bool is_exact() const noexcept { return pipeline_.is_dense(shape_); }
   bool is_dense(std::uint64_t step) const noexcept {
@@ -175,6 +187,7 @@ class TensorCoder {
     return values.first(std::min(values.size(), elements()));
   }
   void defer(Change change);
+  feedback::StepOptions options_of(const CoderStep& step) const noexcept;
   std::size_t asked_of_whole(const CoderStep& step) const noexcept;
 
   Pipeline pipeline_;
@@ -186,6 +199,7 @@ class TensorCoder {
   feedback::SpikeGuard spike_guard_;
   Slice slice_;
   float mean_factor_ = 1;
+  bool rounds_sum_ = false;
   SidcoState sidco_;
   feedback::StateArray mean_momentum_, mean_residual_;  ///< empty until they are used
   std::unique_ptr<TensorState> method_state_;

@@ -27,7 +27,7 @@ std::vector<std::uint64_t> sizes_of(const std::vector<LossyTensor>& tensors) {
 }  // namespace
 
 LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>& tensors,
-                        unsigned rank, std::vector<std::uint32_t> nodes) {
+                        unsigned rank, std::vector<std::uint32_t> nodes, bool may_slice) {
   LocalGroup group{.rank = rank, .nodes = std::move(nodes), .coders = {}};
   if (group.node_count() == 1 || is_policy(state))
     std::iota(group.nodes.begin(), group.nodes.end(), 0U);
@@ -36,7 +36,7 @@ LocalGroup choose_group(const LossyState& state, const std::vector<LossyTensor>&
   std::vector<bool> can_slice;
   can_slice.reserve(tensors.size());
   for (const LossyTensor& tensor : tensors)
-    can_slice.push_back(!tensor.exact && state.can_slice(tensor, group.slices));
+    can_slice.push_back(may_slice && !tensor.exact && state.can_slice(tensor, group.slices));
   group.coders =
       choose_coders(sizes_of(tensors), can_slice, group.slices, CoderOrder::largest_first);
   return group;

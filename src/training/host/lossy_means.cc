@@ -131,14 +131,33 @@ std::span<std::uint8_t> LossyMeans::begin_bucket(std::size_t index, std::span<st
   const Elements values = values_of(index, buffer);
   pass_.prepare({.dtype = bucket.dtype, .bytes = bucket.part_of(buffer)}, observer_.carried(bucket),
                 values, weighting.factor);
+  for (const std::size_t p : bucket.parameters)
+    if (!pass_.loss_scale()) check_finite(bucket, p, values);
+  begin_tensors(index, is_used);
+  return values.bytes;
+}
+
+void LossyMeans::begin_tensors(std::size_t index, std::span<const std::uint8_t> is_used) {
   const Numbers& tensors = buckets_.at(index).tensors;
   Numbers idle;  // It may turn out that no rank has used them.
-  for (const std::size_t t : tensors) {
-    if (!pass_.loss_scale()) check_finite(bucket, parameters_[t], values);
+  for (const std::size_t t : tensors)
     if (is_used[parameters_[t]] == 0) idle.push_back(t);
-  }
   loop_.begin_bucket(tensors, idle);
-  return values.bytes;
+}
+
+const LossyBucket& LossyMeans::begin_on_device(std::size_t index,
+                                               std::span<const std::uint8_t> is_used) {
+  set_dtype(index, pass_.coded_dtype(layout_->buckets()[index].dtype));
+  begin_tensors(index, is_used);
+  return bucket(index);
+}
+
+void LossyMeans::end_on_device(std::size_t index, std::span<const double> norms, bool overflows) {
+  const Numbers& tensors = buckets_.at(index).tensors;
+  Norms means;
+  for (std::size_t i = 0; i < norms.size(); ++i) means.emplace_back(tensors[i], norms[i]);
+  loop_.end_bucket(tensors, means, layout_->buckets()[index].dtype);
+  if (overflows) pass_.note_overflow();
 }
 
 std::uint32_t LossyMeans::findings() const {
@@ -181,7 +200,7 @@ std::optional<Error> LossyMeans::commit(std::uint32_t findings, const std::vecto
   loop_.end_pass(end);
   for (const auto& [index, coded] : buckets_) {
     const Bucket& bucket = layout_->buckets()[index];
-    if (end.overflows) fill_elements(NAN, bucket.dtype, bucket.part_of(buffer));
+    if (end.overflows && !buffer.empty()) fill_elements(NAN, bucket.dtype, bucket.part_of(buffer));
   }
   observer_.end_pass(buffer, pass_.loss_scale().value_or(1));
   return std::nullopt;

@@ -47,9 +47,15 @@ class LossyMeans {
                                        const Weighting& weighting);
   /// See Reducer::end.
   void end_bucket(std::size_t index, std::span<std::uint8_t> buffer, double factor);
+  /// In place of these two, for a device that prepares and restores the bucket itself. The second
+  /// may be called again, once the norms of all the bucket's means are known.
+  const LossyBucket& begin_on_device(std::size_t index, std::span<const std::uint8_t> is_used);
+  void end_on_device(std::size_t index, std::span<const double> norms, bool overflows);
+  std::optional<double> loss_scale() const noexcept { return pass_.loss_scale(); }
   /// Returns what this rank has found in the step's buckets, as flags.
   std::uint32_t findings() const;
-  /// Ends a step whose exchanges have succeeded. Returns why it fails nevertheless, if it does.
+  /// Ends a step whose exchanges have succeeded. Returns why it fails nevertheless, if it does. A
+  /// buffer on a device is passed as an empty one, and the caller marks an overflow there.
   std::optional<Error> commit(std::uint32_t findings, const std::vector<bool>& is_used,
                               std::span<std::uint8_t> buffer);
   /// Ends a failed step, and takes it back.
@@ -77,6 +83,7 @@ class LossyMeans {
 
   /// Makes the bucket anew if its dtype changes.
   void set_dtype(std::size_t index, DType dtype);
+  void begin_tensors(std::size_t index, std::span<const std::uint8_t> is_used);
   void check_finite(const Bucket& bucket, std::size_t parameter, Elements values) const;
   Elements values_of(std::size_t index, std::span<std::uint8_t> buffer);
   /// Takes the result of `values_of` for the parameter's bucket.

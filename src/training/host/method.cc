@@ -46,8 +46,10 @@ std::string LoadedState::describe() const {
   return formatted("the state of step {}\n{}", steps, lossy ? lossy->describe() : "");
 }
 
-TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters)
-    : spec_(TrainingSpec::parse(spec)),
+TrainingMethod::TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters,
+                               bool may_slice)
+    : may_slice_(may_slice),
+      spec_(TrainingSpec::parse(spec)),
       layout_(std::move(parameters)),
       optimizers_(layout_.parameters().size()) {
   if (spec_.is_blockwise()) {
@@ -68,7 +70,7 @@ void TrainingMethod::locate(unsigned rank, const std::vector<std::uint32_t>& nod
   const std::vector<std::size_t> parameters = lossy_parameters(layout_);
   const std::vector<LossyTensor> tensors = tensors_of(layout_, parameters);
   const LossyState method(spec_.text, 0, 1);
-  group_ = choose_group(method, tensors, rank, nodes);
+  group_ = choose_group(method, tensors, rank, nodes, may_slice_);
   lossy_ = afresh(0).lossy;
   advice_.warn(lossy::ineffective_spec_warning(method, tensors));
   if (std::ranges::count(layout_.buckets(), DType::f64, &Bucket::dtype) > 0)
@@ -276,7 +278,7 @@ LoadedState TrainingMethod::read(const SavedJob& job, unsigned rank,
   }
   check_parameters(saved, saved_head());
   const std::vector<LossyTensor> tensors = tensors_of(layout_, lossy_->parameters());
-  return read(reshard(job, spec_.text, tensors, rank, nodes).bytes, std::nullopt);
+  return read(reshard(job, spec_.text, tensors, rank, nodes, may_slice_).bytes, std::nullopt);
 }
 
 std::optional<LoadedState> TrainingMethod::read_what_fits(const SavedJob& job, unsigned rank,
@@ -294,8 +296,8 @@ std::optional<LoadedState> TrainingMethod::read_what_fits(const SavedJob& job, u
     throw;
   }
   const std::vector<LossyTensor> tensors = tensors_of(layout_, lossy_->parameters());
-  if (!has_same_layout(saved, outline, tensors, nodes)) {
-    file = reshard(job, spec_.text, tensors, rank, nodes);
+  if (!has_same_layout(saved, outline, tensors, nodes, may_slice_)) {
+    file = reshard(job, spec_.text, tensors, rank, nodes, may_slice_);
     saved = SavedAverager::parse(file.bytes);
     state = lossy::parse_state(saved.state);
   }

@@ -25,7 +25,9 @@ struct LoadedState {
 
 class TrainingMethod {
  public:
-  TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters);
+  /// `may_slice`: a node's ranks may divide a very large tensor; see LocalGroup.
+  TrainingMethod(std::string_view spec, std::vector<ParameterInfo> parameters,
+                 bool may_slice = true);
   ~TrainingMethod() = default;
   TrainingMethod(const TrainingMethod&) = delete;
   TrainingMethod& operator=(const TrainingMethod&) = delete;
@@ -91,6 +93,7 @@ class TrainingMethod {
   /// Leaves the tensors pending. `state` is that of `saved`.
   LoadedState begin_reading(const SavedAverager& saved, lossy::SavedState state);
 
+  bool may_slice_;
   Advice advice_;
   TrainingSpec spec_;
   Layout layout_;

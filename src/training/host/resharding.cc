@@ -60,14 +60,15 @@ lossy::TensorCoder& coder_of(LossyState& state, const std::string& name, const S
 
 bool has_same_layout(const SavedAverager& saved, const LossyState& outline,
                      const std::vector<LossyTensor>& tensors,
-                     const std::vector<std::uint32_t>& nodes) {
-  return std::ranges::equal(saved.names, tensors, {}, {}, &LossyTensor::name) &&
+                     const std::vector<std::uint32_t>& nodes, bool may_slice) {
+  return (may_slice || std::ranges::count(saved.group.coders, LocalGroup::kSliced) == 0) &&
+         std::ranges::equal(saved.names, tensors, {}, {}, &LossyTensor::name) &&
          choose_group(outline, tensors, 0, nodes).nodes == saved.group.nodes;
 }
 
 SavedRank reshard(const SavedJob& job, std::string_view spec,
                   const std::vector<LossyTensor>& tensors, unsigned rank,
-                  const std::vector<std::uint32_t>& nodes) {
+                  const std::vector<std::uint32_t>& nodes, bool may_slice) {
   const SavedRank first = job.read(0);
   const SavedAverager head = SavedAverager::parse(first.bytes);
   if (head.group.nodes.size() != job.ranks) {
@@ -82,9 +83,10 @@ SavedRank reshard(const SavedJob& job, std::string_view spec,
     return state;
   };
   const LossyState method = outline(0, 1);
-  if (has_same_layout(head, method, tensors, nodes)) return rank == 0 ? first : job.read(rank);
+  if (has_same_layout(head, method, tensors, nodes, may_slice))
+    return rank == 0 ? first : job.read(rank);
   SavedAverager result = head;
-  result.group = choose_group(method, tensors, rank, nodes);
+  result.group = choose_group(method, tensors, rank, nodes, may_slice);
   result.names.clear();
   for (const LossyTensor& tensor : tensors) result.names.push_back(tensor.name);
 

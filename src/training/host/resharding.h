@@ -25,13 +25,13 @@ struct SavedJob {
 /// rank takes its own state as it is. `outline` has loaded that state without its tensors.
 bool has_same_layout(const SavedAverager& saved, const LossyState& outline,
                      const std::vector<LossyTensor>& tensors,
-                     const std::vector<std::uint32_t>& nodes);
+                     const std::vector<std::uint32_t>& nodes, bool may_slice);
 
 /// Returns what that rank would have saved if its job had these nodes and tensors. It reads only
 /// the states that it needs, one at a time, and throws invalid_argument unless they are of one step
 /// of one run.
 SavedRank reshard(const SavedJob& job, std::string_view spec,
                   const std::vector<LossyTensor>& tensors, unsigned rank,
-                  const std::vector<std::uint32_t>& nodes);
+                  const std::vector<std::uint32_t>& nodes, bool may_slice);
 
 }  // namespace gradwire::training::host
