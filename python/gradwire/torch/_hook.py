@@ -81,6 +81,7 @@ def hook(
     connections: int | None = None,
     optimizer: object = None,
     scaler: Scaler | None = None,
+    state: str | None = None,
 ) -> tuple[HookState, DdpHook]:
     """Make the pair that ``DistributedDataParallel.register_comm_hook`` takes.
 
@@ -115,6 +116,8 @@ def hook(
     model: the module or its DDP wrapper. Rules and lossy methods need it for parameter names.
     optimizer, scaler: for lossy methods; see ``HookState.bind``. Without an optimizer, a lossy hook
     watches all optimizers and GradScalers of the process until one is bound or it is closed.
+    state: where "dgc" and "topk" run and keep their residuals, "host" or "device". None: on
+    NVIDIA's GPUs, if that takes at most a tenth of their memory. "device" raises where it cannot.
 
     Returns (state, hook), for one model. Sparse and non-float buckets take a plain all-reduce.
     Raises ArgumentError on every rank for an invalid option, or if ranks differ in options or
@@ -133,6 +136,7 @@ def hook(
         local_group=local_group,
         nodes=nodes,
         connections=connections,
+        state=state,
     )
 
     plain = _compat.uncompiled(model)
@@ -162,9 +166,9 @@ def hook(
         options.spec.is_lossy or options.spec.is_auto or options.spec.is_blockwise
     )
     names = Names(arguments.parameters() if has_names else ())
-    state = HookState(session, names, parallel)
-    state.bind(optimizer=optimizer, scaler=scaler)
-    return state, gradwire_hook
+    made = HookState(session, names, parallel)
+    made.bind(optimizer=optimizer, scaler=scaler)
+    return made, gradwire_hook
 
 
 def attach(

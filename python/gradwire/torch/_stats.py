@@ -167,9 +167,9 @@ class Stats:
     outcome: LossyOutcome | None = None  #: of a lossy spec, after its first 50 steps; not saved
     #: Where traffic is coded now: "device", "host", "blockwise", or "plain" for nowhere; not saved.
     route: str = "plain"
-    why_not_device: str = ""  #: why this model's lossless traffic cannot take that route; not saved
+    why_not_device: str = ""  #: why this model's traffic cannot take that route; not saved
     padding_bytes: int = 0  #: the part of the payload that fills a predicted length; not saved
-    repeats: int = 0  #: exchanges whose messages have exceeded that length; not saved
+    repeats: int = 0  #: exchanges that have exceeded it, or have met a large spike; not saved
 
     @property
     def exchanged(self) -> Way:
@@ -275,7 +275,11 @@ class Counters:
             self._add_ways(kind, there, back)
             stats.groups = _with_groups(stats.groups, [label], [_as_group(there + back)])
             stats.padding_bytes += traffic.reduction.padding + traffic.gather.padding
-            stats.repeats += traffic.has_repeated
+        self.add_repeats(traffic.has_repeated)
+
+    def add_repeats(self, count: int) -> None:
+        with self._lock:
+            self._stats.repeats += count
 
     def add_wait(self, seconds: float) -> None:
         with self._lock:

@@ -22,6 +22,7 @@ from gradwire.torch._layout import ALL_REDUCE, Layout
 _WAYS = ("auto", "two_shot", "gather_merge")
 _ORDERS = ("gloo", "rank")
 _GATHERS = ("whole", "delta")
+_STATES = ("host", "device")
 _MAX_PIECE = 2**24
 
 
@@ -45,6 +46,8 @@ class Options:
     has_device_backend: bool = False  #: the model is on a device that the group serves, as NCCL
     given: tuple[Spec, ...] = ()  #: the model's spec and the rules', also under GRADWIRE_DISABLE
     uses_plugin: bool = False  #: What travels losslessly stays with NCCL, whose plugin codes it.
+    #: Where a lossy method's state is. "device" holds once that is decided, also by default.
+    state: str | None = None
 
     def collective(self, layout: Layout, parties: int) -> str:
         """The exchange for a bucket. Beyond two parties, gathering would send more than a ring."""
@@ -76,7 +79,7 @@ class Options:
         return (
             f"spec {self.spec.text!r}, order {self.order!r}, exchange {self.exchange!r}, "
             f"piece_elements {self.piece_elements}, gather {self.gather!r}, "
-            f"connections {self.connections}, "
+            f"connections {self.connections}, state {self.state!r}, "
             f"{'a local_group, ' if self.is_hierarchical else ''}gradwire {gradwire.__version__}"
         )
 
@@ -88,6 +91,11 @@ class Options:
         stated = self.spec.options, self.rules, self.piece_elements, self.connections
         is_tuned = any(stated) or self.is_hierarchical or self.exchange != "auto"
         return is_tuned and not self.spec.is_lossy
+
+    @property
+    def keeps_tensors_whole(self) -> bool:
+        """The kernels take no slices. Nor does the host if it is asked for the kernels' results."""
+        return self.state == "device" or (self.state == "host" and "exact=true" in self.spec.text)
 
     def with_order(self, order: str) -> Options:
         return replace(self, order=order)
@@ -110,6 +118,7 @@ class Arguments(NamedTuple):
     connections: object = None
     #: A sharded model computes and communicates there, wherever its parameters are kept.
     device: torch.device | None = None
+    state: object = None
 
 
 def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:
@@ -133,6 +142,9 @@ def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:
     if parsed.is_lossy:
         _check_lossy(parsed, order, exchange, checked)
         order = order or "rank"
+    state = None if arguments.state is None else _one_of("state", arguments.state, _STATES)
+    if state == "device" and not parsed.is_lossy:
+        raise ArgumentError(f"state='device' is for dgc and topk, not for {spec!r}; omit it")
     if local_group is not None:
         parsed, order = _between_nodes(parsed, order), order or "rank"
     if disabled := disabled or is_disabled():
@@ -162,6 +174,7 @@ def check_arguments(arguments: Arguments, *, disabled: bool = False) -> Options:
         connections=_count("connections", arguments.connections, MOST_CONNECTIONS),
         has_free_order=has_free_order,
         given=given,
+        state=state,
     )
 
 

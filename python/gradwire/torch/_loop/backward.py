@@ -29,7 +29,7 @@ _Elements = tuple[str, np.ndarray]  #: a dtype and bytes
 
 
 class BackwardPass:
-    """It belongs to the communication thread. A step without lossy buckets skips ``begin``."""
+    """One thread uses it at a time. A step without lossy buckets skips ``begin``."""
 
     def __init__(
         self,
@@ -43,6 +43,7 @@ class BackwardPass:
         self._passes, self._loop = lossy.passes, lossy.passes.loop
         self._pass = _core.Pass()
         self._agreement = ""
+        self._factor = 1.0  # of the means on a device
         self._vote: list[int] = []  # This is the core's, of all ranks.
         self._names: list[str] = []
         self._idle: set[str] = set()  # This rank has not used these parameters.
@@ -103,6 +104,43 @@ class BackwardPass:
         self._lossy.bucketing.note(layout)
         return self._begin_bucket(layout)
 
+    def begin_on_device(
+        self,
+        layout: Layout,
+        bucket: _core.SparseBucket,
+        values: torch.Tensor,
+        factor: float,
+        number: int,
+    ) -> Callable[[], None]:
+        """Begin a whole bucket, whose means are multiplied by the factor.
+
+        Returns the call that hands it to the kernels, and that may be repeated after a LimitError.
+        """
+        layout, self._factor = self._begin_bucket(layout), factor
+        self._means.buckets.round_as_in(self._lossy.bucketing.note_unchanged(layout), layout)
+        earlier, numbers = self._lossy.watch.carried, self._passes.numbers
+        has_overflowed = self._pass.accumulating if earlier else {}
+        carried = [
+            (index, _on_device(earlier[name].values), has_overflowed[numbers[name]])
+            for index, name in enumerate(layout.names)
+            if name in earlier
+        ]
+        return partial(
+            self._means.buckets.begin_on_device,
+            layout,
+            bucket,
+            values=_on_device(values),
+            carried=carried,
+            loss_scale=self._pass.loss_scale,
+            factor=factor,
+            number=number,
+        )
+
+    def end_on_device(self, mean: PendingMean, bucket: _core.SparseBucket) -> None:
+        self.note_overflow(bucket.overflows)
+        norms = {mean.layout.names[i]: self._factor * norm for i, norm in bucket.mean_norms()}
+        self.end_bucket(mean, norms)
+
     def add(self, layout: Layout, dtype: torch.dtype, chunk: np.ndarray) -> None:
         self.note_overflow(not self._means.buckets.add(layout, dtype, chunk, self._pass.loss_scale))
 
@@ -116,11 +154,11 @@ class BackwardPass:
         self._pass.restore(_elements(means), [], _elements(scaled))
         return scaled
 
-    def end_bucket(self, bucket: PendingMean) -> None:
+    def end_bucket(self, bucket: PendingMean, norms: dict[str, float] | None = None) -> None:
         """Call it when the buffer holds the mean."""
         names = bucket.layout.names
-        numbers, norms = self._passes.numbers, self._means.buckets.take_norms(names)
-        means = [(numbers[name], norm) for name, norm in norms.items()]
+        norms = self._means.buckets.take_norms(names) if norms is None else norms
+        means = [(self._passes.numbers[name], norm) for name, norm in norms.items()]
         dtype = "f16" if bucket.buffer.dtype == torch.float16 else "f32"
         self._loop.end_bucket(self._passes.numbers_of(names), means, dtype)
         if self._lossy.is_ddp and (self._may_overflow or not self._idle.isdisjoint(names)):
@@ -270,6 +308,10 @@ def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:
     for gradient in gradients:
         if gradient is not None:
             _compat.values_of(gradient).fill_(math.nan)
+
+
+def _on_device(values: torch.Tensor) -> tuple[int, str]:
+    return values.data_ptr(), parse_dtype(values.dtype)
 
 
 def _elements(values: torch.Tensor) -> _Elements:

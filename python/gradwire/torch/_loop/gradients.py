@@ -17,7 +17,7 @@ from gradwire.torch._loop.passes import Extremes
 class Carried(NamedTuple):
     """The mean of earlier micro-batches, onto which this backward pass accumulates."""
 
-    values: torch.Tensor  #: flat, on the host, in the bucket's order
+    values: torch.Tensor  #: flat, where the state is, in the bucket's order
     extremes: Extremes
 
 
@@ -30,6 +30,7 @@ class GradientWatch:
         """look: called as a backward pass begins; it returns the means that are still there."""
         self.used: set[str] = set()  #: on this rank, since the last exchange
         self.carried: dict[str, Carried] = {}
+        self.copies_to_host = True
         self.skippable: set[str] = set()  #: DDP reduces these, but not in every pass.
         self._look, self._triggers, self._is_first = look, set[str](), True
         self._looked_at: str | None = None  # Its hook has looked in the running backward pass.
@@ -74,7 +75,8 @@ class GradientWatch:
         found = {n: e for n, e in self._look().items() if self._is_first or n in self.carried}
         self.carried = {n: self.carried.get(n) or self._copy(n, e) for n, e in found.items()}
         for copied in {(g := self._grad(n)).device: g for n in found}.values():
-            _compat.await_device(copied)
+            if self.copies_to_host:
+                _compat.await_device(copied)
         self._is_first = False
         if not self.carried:
             self._triggers = set()
@@ -89,6 +91,7 @@ class GradientWatch:
 
     def _copy(self, name: str, extremes: Extremes) -> Carried:
         gradient = self._grad(name).detach()
+        device = "cpu" if self.copies_to_host else gradient.device
         # This keeps DDP's strides.
-        copy = gradient.to("cpu", copy=True, non_blocking=_compat.has_streams(gradient))
+        copy = gradient.to(device, copy=True, non_blocking=_compat.has_streams(gradient))
         return Carried(copy.as_strided([copy.numel()], [1]), extremes)

@@ -94,6 +94,7 @@ class LossyReducer:
     def look_before_pass(self) -> dict[str, Extremes]:
         """Call it on the loop's thread before a pass changes ``.grad``; see ``Passes``."""
         parameters = self.names.parameters()
+        self.watch.copies_to_host = not self.means.is_on_device
         carried, has_unseen_optimizer = self.passes.before_pass(parameters)
         if not self.is_ddp:  # Optimizers may step inside FSDP2's pass.
             self.passes.look_at_weights(parameters)

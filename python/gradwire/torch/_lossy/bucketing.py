@@ -69,6 +69,11 @@ class Bucketing:
     def note(self, layout: Layout) -> None:
         self.plan.append((layout.bucket, list(layout.names)))
 
+    def note_unchanged(self, layout: Layout) -> Plan:
+        """``note`` for a bucket that is not regrouped. Returns the plan that it stands in for."""
+        self.plan = self._saved or [*self.plan, (layout.bucket, list(layout.names))]
+        return self._saved
+
     def _start(self, bucket: PendingMean, start: Start) -> None:
         self.note(bucket.layout)
         start(bucket.layout, bucket.buffer, bucket.done)

@@ -12,7 +12,8 @@ import torch
 from gradwire import _core
 from gradwire.dtypes import parse_dtype
 from gradwire.torch._comm.ranks import Ranks
-from gradwire.torch._layout import ALL_REDUCE, Layout, Shape
+from gradwire.torch._layout import ALL_REDUCE, BucketTensor, Layout, Shape
+from gradwire.torch._lossy.bucketing import Plan
 from gradwire.torch._lossy.facts import Facts
 from gradwire.torch._lossy.tensors import Tensors
 
@@ -95,6 +96,21 @@ class LossyBuckets:
         return self.bucket(layout).start_added(
             shards, step % 2**32, facts.keep, facts.learning_rate_ratio, self._bytes_per_s
         )
+
+    def begin_on_device(self, layout: Layout, bucket: _core.SparseBucket, **step: Any) -> None:
+        position = 0 if self._tensors.local_group is None else self._tensors.position
+        keep, ratio = self.facts.keep, self.facts.learning_rate_ratio
+        plan = self.bucket(layout)
+        bucket.begin(self._state, plan, position, keep=keep, learning_rate_ratio=ratio, **step)
+
+    def round_as_in(self, plan: Plan, layout: Layout) -> None:
+        """Let a layout's exact tensors be rounded as in other buckets, whose planning decides it."""
+        known = self._tensors.shapes().keys()
+        for _, names in plan:
+            if known >= set(names) and not set(names).isdisjoint(layout.names):
+                described = map(self._tensors.describe, names)
+                tensors = tuple(BucketTensor(shape, is_exempt) for _, shape, is_exempt in described)
+                self._new_bucket(layout._replace(tensors=tensors, names=tuple(names)))
 
     def note_norms(self, layout: Layout, factor: float) -> None:
         """Call it after an all-reduce, whose means are then multiplied by the factor."""

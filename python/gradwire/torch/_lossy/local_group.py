@@ -61,6 +61,10 @@ class LocalGroup:
         rows, width = self.rows(name, shape, position), math.prod(shape[1:])
         return slice(rows.start * width, rows.stop * width)
 
+    @property
+    def has_slices(self) -> bool:
+        return _core.SLICED in self.coders.values()
+
     def codes(self, name: str, position: int) -> bool:
         return is_coder(self.coders.get(name, 0), self.slices, position)
 
@@ -68,7 +72,7 @@ class LocalGroup:
         saved: dict[str, Any] = {"node_size": self.size, "nodes": list(self.nodes)}
         if any(self.coders.values()):
             saved["coders"] = self.coders
-        return saved | ({"slices": self.slices} if _core.SLICED in self.coders.values() else {})
+        return saved | ({"slices": self.slices} if self.has_slices else {})
 
     def moves(self, coders: Mapping[str, int], slices: int) -> bool:
         """Tell whether ``resume`` would give a parameter to other ranks."""

@@ -86,7 +86,7 @@ class LossyMeans:
         self.tensors = Tensors(self.state, options, peers, names, shapes, scatters)
         self.buckets = LossyBuckets(self.state, self.tensors, peers, bytes_per_s)
         self.shared = SharedState(self.state, self.tensors, nodes)
-        self.given = options.given
+        self.given, self.wants_device = options.given, options.state == "device"
         self.has_state = any(spec.has_state for spec in options.given)
         #: There are neither residuals nor warm starts, so any rank's checkpoint serves all ranks.
         self.is_stateless = not self.has_state and not any(
@@ -97,6 +97,13 @@ class LossyMeans:
         #: These replace the state's own delays where a rank knows those of some parameters only.
         self.led_delays: list[_core.LossyDelay] | None = None
         self._apply_plain_bits()
+
+    @property
+    def is_on_device(self) -> bool:
+        """A checkpoint may have divided the state in a way that only the host can follow."""
+        group, nodes = self.tensors.local_group, self._arguments[0].nodes
+        fits = group is None or (nodes.is_even and nodes.count > 1 and not group.has_slices)
+        return self.wants_device and fits
 
     def warn(self, text: str) -> None:
         """Rank 0 logs each text once."""

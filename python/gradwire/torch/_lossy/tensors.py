@@ -68,13 +68,14 @@ class Tensors:
         trained = {name: sizes[name] for name in self.trained()}
         self.trained_elements = sum(trained.values())
         self.local_group: LocalGroup | None = None
+        may_slice = not (scatters or options.keeps_tensors_whole)
         if options.is_hierarchical:
             self.local_group = LocalGroup(
                 peers,
                 [trained, {name: size for name, size in sizes.items() if name not in trained}],
                 state.spans_model,
                 options.shares_residuals,
-                lambda name, count: not scatters and state.can_slice(self.describe(name), count),
+                lambda name, count: may_slice and state.can_slice(self.describe(name), count),
             )
 
     def describe(self, name: str) -> Described:
@@ -140,6 +141,14 @@ class Tensors:
         position = self._nodes.position
         peers = (ranks[position : position + 1] for ranks in self._nodes.members)
         return self.local_group is None or any(rank in ranks for ranks in peers)
+
+    def state_bytes(self) -> int:
+        """Return the most that this rank's residuals and momenta take, if it has no slices."""
+        state = self._state
+        return sum(
+            4 * math.prod(shape) * (state.has_momentum(name) + (not self.is_lossless(name)))
+            for name, shape, _ in map(self.describe, filter(self.codes, self.trained()))
+        )
 
     def is_omitted(self, name: str) -> bool:
         """The state takes such a tensor for an exact one, which has no arrays."""

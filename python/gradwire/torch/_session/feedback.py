@@ -65,6 +65,10 @@ class Feedback:
         lossy.means.warn_if_ineffective()
         return lossy
 
+    def place_state(self, place: str | None) -> None:
+        """Set ``Options.state``, which empties the state."""
+        self._start_anew(replace(self._context.options, state=place))
+
     def keep_by_node(self) -> None:
         """Let each node's ranks divide one state among them. Call it before ``track``."""
         context, supervisor = self._context, self._supervisor
@@ -147,7 +151,14 @@ class Feedback:
         may_move = is_stand_in(state) or has_inherited_slots(
             state, 0 if is_alone else rank, context.world
         )
-        moves = may_move and needs_resharding(state, nodes, by_node, is_collective=is_collective)
+        has_to_join_slices = lossy.means.wants_device and "slices" in loop_of(state)
+        moves = may_move and needs_resharding(
+            state,
+            nodes,
+            by_node,
+            is_collective=is_collective,
+            always=has_to_join_slices and not is_alone and not is_stand_in(state),
+        )
         if moves and is_collective:
             reshard(*locate(lossy, state, nodes), context.group.parent)
         elif moves:
@@ -184,6 +195,11 @@ class Feedback:
         options = replace(context.options, is_hierarchical=by_node, shares_residuals=by_node)
         if saved is not None and (trial := self._new_trial(options)) is not None:
             load_lossy(trial, saved)
+        self._start_anew(options)
+
+    def _start_anew(self, options: Options) -> None:
+        context, lossy = self._context, self._context.lossy
+        assert lossy is not None
         context.options = options
         lossy.start_anew(options)
         context.tuner = Tuner(options, context.rank, context.world, lossy.means.state)

@@ -21,16 +21,24 @@ def has_inherited_slots(state: dict[str, Any], rank: int, world: int) -> bool:
 
 
 def needs_resharding(
-    state: dict[str, Any], nodes: Nodes, by_node: bool | None, *, is_collective: bool
+    state: dict[str, Any],
+    nodes: Nodes,
+    by_node: bool | None,
+    *,
+    is_collective: bool,
+    always: bool = False,
 ) -> bool:
     """Tell, alike on all ranks, whether residuals must move to ranks that have not received them.
 
     by_node: how this run keeps its state, or None if it can follow the checkpoint.
     is_collective: the state comes from torch.distributed.checkpoint.
+    always: they must if they can.
     """
     slots, own = state.get("ranks", {}), list(nodes.numbers)
     if "world" not in slots or (world := int(slots["world"])) > state_dict.SLOTS:
         return False
+    if always:
+        return True
     if (size := node_size(state)) is None:  # Release 0.2 did not say that it saved by node.
         return bool(by_node) and nodes.count < len(own) and "method" in loop_of(state)
     if by_node is False:

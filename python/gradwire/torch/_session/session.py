@@ -29,8 +29,9 @@ from gradwire.torch._session.context import Context
 from gradwire.torch._session.feedback import Feedback
 from gradwire.torch._session.no_gain import NoGainNotice
 from gradwire.torch._session.routes.blockwise import BlockwiseRoute
-from gradwire.torch._session.routes.device.choice import open_gpu
+from gradwire.torch._session.routes.device import choice
 from gradwire.torch._session.routes.device.route import DeviceRoute
+from gradwire.torch._session.routes.device.sparse import SparseRoute
 from gradwire.torch._session.routes.host import HostRoute
 from gradwire.torch._session.routes.node_shares import NodeSharesRoute
 from gradwire.torch._session.routes.plain import PlainRoute
@@ -80,22 +81,45 @@ class _Connected:
                 self.shares.node.connect(device)
 
     def open_device(self, context: Context, device: torch.device | None) -> None:
-        """Add the route on the device if all ranks can take it."""
-        if isinstance(gpu := open_gpu(context.options, self.peers, device), str):
+        """Add the lossless route on the device if all ranks can take it."""
+        reason = choice.why_not_lossless(context.options, self.peers)
+        if isinstance(gpu := reason or choice.open_gpu(self.peers, device), str):
             self.why_not_device = gpu
             return
-        assert device is not None
-        node, self.why_not_device = self.shares.node if self.shares else None, ""
-        self.device = DeviceRoute(
-            context, self.supervisor, self.agreements, self.step, node, gpu, device
-        )
+        route = self._add_device_route(DeviceRoute, context, gpu, device)
         if context.options.spec.is_auto:
-            own = torch.tensor([gpu.coding_s(self.device.lane.stream.cuda_stream)], device="cpu")
+            own = torch.tensor([gpu.coding_s(route.lane.stream.cuda_stream)], device="cpu")
             slowest = float(self.peers.all_gather(own).max())
             context.tuner = Tuner(
                 context.options, context.rank, context.world, device_coding_s=slowest
             )
-        self.device.lane.connect()
+
+    def open_sparse(
+        self, context: Context, feedback: Feedback, device: torch.device | None
+    ) -> None:
+        """Move the lossy state to the device, if all ranks can and have the memory."""
+        assert context.lossy is not None
+        means, is_asked_for = context.lossy.means, context.options.state == "device"
+        reason = choice.why_not_sparse(context.options, self.peers, means)
+        if isinstance(gpu := reason or choice.open_gpu(self.peers, device), str):
+            self.why_not_device = gpu
+            return
+        assert device is not None
+        feedback.place_state("device")
+        if not is_asked_for and (reason := choice.why_too_large(self.peers, means, device)):
+            self.why_not_device = reason
+            feedback.place_state(None)
+            return
+        self._add_device_route(SparseRoute, context, gpu, device)
+
+    def _add_device_route(
+        self, kind: type[DeviceRoute], context: Context, gpu: _core.Gpu, device: torch.device | None
+    ) -> DeviceRoute:
+        assert device is not None
+        node, self.why_not_device = self.shares.node if self.shares else None, ""
+        self.device = kind(context, self.supervisor, self.agreements, self.step, node, gpu, device)
+        self.device.connect()
+        return self.device
 
 
 class Session:
@@ -131,6 +155,7 @@ class Session:
         self._context = context = Context(options, parent, counters, nodes)
         self.rank, self.world, self.counters = context.rank, context.world, context.counters
         self.group = context.group
+        self._device, self._may_code_on_device = device, may_code_on_device
         self._blockwise: BlockwiseRoute | None = None
         self._connected: _Connected | None = None
         if peers is not None and options.spec.is_blockwise:
@@ -196,15 +221,36 @@ class Session:
         self._context.job_step = lambda: step
 
     def track(
-        self, names: Names, shapes: Shapes | None = None, scatters: bool = False
+        self,
+        names: Names,
+        shapes: Shapes | None = None,
+        scatters: bool = False,
+        *,
+        has_replicas: bool = True,
     ) -> LossyReducer | None:
         """Keep the error-feedback state of a lossy spec for these tensors, which layouts may name.
 
         shapes: of what this rank exchanges of each, if that is not the whole tensor.
         scatters: they go by reduce-scatter, for which the method must keep no state per element.
+        has_replicas: all ranks of the group apply the same means.
         """
-        has_shares = self._connected is not None and self._connected.shares is not None
-        return self.feedback.track(names, shapes, scatters, prefers_nodes=has_shares)
+        own = self._connected
+        has_shares = own is not None and own.shares is not None
+        lossy = self.feedback.track(names, shapes, scatters, prefers_nodes=has_shares)
+        if own is None or lossy is None or not self._may_code_on_device:
+            return lossy
+        own.why_not_device = "only DDP and HSDP run a lossy method on the device"
+        if has_replicas:
+            self.guarded(partial(own.open_sparse, self._context, self.feedback, self._device))
+            own.peers.take_wait_s()
+        if own.device is not None:
+            self._routes.insert(self._routes.index(own.shares or own.host), own.device)
+        elif self.options.state == "device" and self.world == 1:
+            self.feedback.place_state(None)
+        elif self.options.state == "device":
+            self.close()
+            raise ArgumentError(f"state='device': {own.why_not_device}")
+        return lossy
 
     # --- a step -----------------------------------------------------------------------------------
 
@@ -480,6 +526,8 @@ class Session:
             return name, f"the kernels do not run the spec {self.options.spec.text!r}"
         if not self._context.tuner.spec.method:
             return "plain", own.why_not_device
+        if own.device and self._context.lossy and not self._context.lossy.means.is_on_device:
+            return "host", "the checkpoint divides the state as the kernels cannot"
         return "host" if own.device is None else "device", own.why_not_device
 
     def specs_of(self, layout: Layout) -> list[str]:

@@ -40,14 +40,16 @@ class Step:
         if not self._context.is_link_slow:
             self.buckets.stop_coding()
 
-    def note_exchange(self, transfer: Transfer) -> None:
-        """The step now needs a vote. Its first lossy transfer also begins the lossy pass."""
+    def note_exchange(self, transfer: Transfer) -> bool:
+        """The step now needs a vote. Tells whether the transfer also begins the lossy pass."""
         self._has_exchanged, lossy = True, self._context.lossy
-        if transfer.layout.names and lossy is not None and not self._has_lossy:
-            self._has_lossy = True
-            # The scale is copied after the last step's norms, so its event covers both.
-            arrived = lossy.scale.read_scaler() or lossy.passes.last_copy
-            self._supervisor.submit(transfer, self._begin_lossy_pass, arrived)
+        if not transfer.layout.names or lossy is None or self._has_lossy:
+            return False
+        self._has_lossy = True
+        # The scale is copied after the last step's norms, so its event covers both.
+        arrived = lossy.scale.read_scaler() or lossy.passes.last_copy
+        self._supervisor.submit(transfer, self._begin_lossy_pass, arrived)
+        return True
 
     def end(self, end: StepEnd) -> Job:
         """Close the step to further transfers, and return the function that begins to end it."""

@@ -38,7 +38,12 @@ class LossyHop:
         self.has_begun = False  #: a pass, though perhaps one that sends no name
         if self.is_unsharded:
             session.feedback.keep_by_node()
-        self.lossy = session.track(Names.from_mapping(self.parameters), self.shapes, self.scatters)
+        self.lossy = session.track(
+            Names.from_mapping(self.parameters),
+            self.shapes,
+            self.scatters,
+            has_replicas=not scatters,
+        )
         if self.lossy is not None:
             self.lossy.holds_shards = self.is_unsharded
             dtypes = map(_compat.fsdp2_least_reduce_dtype, shards.values())

@@ -34,7 +34,8 @@ class ShardedState(Reporting, LossyControls, NotPickled):
         totals = sessions[0].stats() if sessions else self._counters.read()
         totals.uses_plugin |= any(session.options.uses_plugin for session in sessions)
         order = ["device", "host", "blockwise", "plain"]
-        routes = sorted((s.route for s in sessions), key=lambda r: (order.index(r[0]), bool(r[1])))
+        telling = [hop.session for hop in self._collectives.hops.values()] or sessions
+        routes = sorted((s.route for s in telling), key=lambda r: (order.index(r[0]), bool(r[1])))
         totals.route, totals.why_not_device = (
             routes[0] if routes else ("plain", "no rank has peers")
         )

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import torch
@@ -32,6 +33,7 @@ _CLOSED = "the node's group has been closed"
 #: A gather follows a copy from the device, so the device is then only a few kernels behind.
 _PATIENCE_AFTER_FAILURE_S = 20.0
 _SHUTDOWN_S, _POLL_S = 5.0, 0.001
+_MOST_COPIED = 2**21  # elements
 _logger = logging.getLogger("gradwire.torch")
 
 
@@ -84,20 +86,15 @@ class NodeGroup:
         """Sum over the node, after dividing by ``divisor``, and return this rank's share.
 
         parts: of a lossy all-reduce, the views of ``source`` that each rank of the node codes.
+        These get the node's mean.
         """
-        if self._backend is None:
-            if self._is_closed:  # No other rank would join a new group.
-                raise CollectiveError(_CLOSED)
-            self.connect(source.device)
-        if self._timeout != (timeout := self._peers.timeout):
-            _compat.set_backend_timeout(self._backend, timeout)
-            self._timeout = timeout
+        if parts is not None:
+            return self._of_parameters(source, parts)
+        self._prepare(source.device)
         if layout.operation == ALL_GATHER:
             return self._of_gather(source)
         if divisor != 1:
             source.mul_(1.0 / divisor)
-        if parts is not None:
-            return self._of_parameters(source[:0], parts)
         if layout.operation == REDUCE_SCATTER:
             rows = source.view(len(self._order), -1)
             return self._scatter(torch.cat([rows[rank] for rank in self._order])), None
@@ -114,6 +111,41 @@ class NodeGroup:
                 source.copy_(padded[:-padding])
 
         return share, gather
+
+    def average_in_place(
+        self, source: torch.Tensor, parts: list[list[torch.Tensor]]
+    ) -> Callable[[], None]:
+        """Give each rank the node's mean in its own parts. The result hands those to the others."""
+        self._prepare(source.device)
+        source.mul_(1.0 / self._size)
+        self._by_coder(parts, reduces=True)
+        return partial(self._by_coder, parts, reduces=False)
+
+    def _by_coder(self, parts: list[list[torch.Tensor]], *, reduces: bool) -> None:
+        """Small parts share a collective, at the price of a copy."""
+        collective = self._group.reduce if reduces else self._group.broadcast
+        for position, own in enumerate(parts):
+            receives = reduces == (position == self._nodes.position)
+            for batch in _batches(own):
+                sizes = [len(part) for part in batch]
+                if len(batch) == 1:
+                    collective(batch[0], position).wait()
+                    continue
+                flat = (
+                    torch.cat(batch) if reduces or not receives else batch[0].new_empty(sum(sizes))
+                )
+                collective(flat, position).wait()
+                if receives:
+                    torch.split_with_sizes_copy(flat, sizes, out=batch)
+
+    def _prepare(self, device: torch.device) -> None:
+        if self._backend is None:
+            if self._is_closed:  # No other rank would join a new group.
+                raise CollectiveError(_CLOSED)
+            self.connect(device)
+        if self._timeout != (timeout := self._peers.timeout):
+            _compat.set_backend_timeout(self._backend, timeout)
+            self._timeout = timeout
 
     def close(self, *, has_failed: bool = False) -> None:
         """End the group once the device has gathered all results that the script was given.
@@ -178,20 +210,27 @@ class NodeGroup:
 
         return share, gather
 
-    def _of_parameters(self, empty: torch.Tensor, members: list[list[torch.Tensor]]) -> Share:
+    def _of_parameters(self, source: torch.Tensor, parts: list[list[torch.Tensor]]) -> Share:
         """Shares consist of parameters, so they differ in length and may be empty."""
-        shares = [torch.cat([empty, *own]) for own in members]
-        for position, share in enumerate(shares):
-            if len(share):
-                self._group.reduce(share, position).wait()
-        mine = shares[self._nodes.position]
+        hand_out, own = self.average_in_place(source, parts), parts[self._nodes.position]
+        share = torch.cat([source[:0], *own])
 
         def gather() -> None:
-            for position, own in enumerate(members):
-                sizes = [len(part) for part in own]
-                share = mine if position == self._nodes.position else mine.new_empty(sum(sizes))
-                if len(share):
-                    self._group.broadcast(share, position).wait()
-                    torch.split_with_sizes_copy(share, sizes, out=own)
+            if own:
+                torch.split_with_sizes_copy(share, [len(part) for part in own], out=own)
+            hand_out()
 
-        return mine, gather
+        return share, gather
+
+
+def _batches(parts: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+    batch: list[torch.Tensor] = []
+    size = 0
+    for part in filter(len, parts):
+        if batch and size + len(part) > _MOST_COPIED:
+            yield batch
+            batch, size = [], 0
+        batch.append(part)
+        size += len(part)
+    if batch:
+        yield batch

@@ -1,4 +1,4 @@
-"""Moves an exchange's messages between the ranks at one position of all nodes."""
+"""Moves an exchange's messages between the ranks that are its parties."""
 
 from __future__ import annotations
 
@@ -26,14 +26,26 @@ class Lane:
 
     def __init__(self, peers: Peers, device: torch.device) -> None:
         self._peers, self._device = peers, device
-        self._ranks = [members[peers.nodes.position] for members in peers.nodes.members]
-        self._others = [rank for rank in self._ranks if rank != peers.rank]
+        self._ranks: list[int] = []
+        self._others: list[int] = []
         # Its kernels are short, and the link is idle while they wait behind the backward pass.
         self.stream = torch.cuda.Stream(device, priority=-1)
         self._apart = torch.cuda.Stream(device)
         self._workspace: torch.Tensor | None = None
         self._queued = torch.cuda.Event()  # It follows the last transfer
         self._aborting, self._is_aborted = threading.Lock(), False
+
+    def span(self, *, is_by_node: bool) -> None:
+        """Choose the parties: the ranks at this one's position in all nodes, or all ranks."""
+        peers, nodes = self._peers, self._peers.nodes
+        groups = nodes.members if is_by_node else [[rank] for rank in range(peers.world)]
+        self._ranks = [members[nodes.position if is_by_node else 0] for members in groups]
+        self._others = [rank for rank in self._ranks if rank != peers.rank]
+
+    @property
+    def share_between_nodes(self) -> float:
+        """Of the other parties."""
+        return len(set(self._others).difference(self._peers.nodes.local)) / len(self._others)
 
     def connect(self) -> None:
         """NCCL connects two ranks in their first transfer, blocking both, and takes memory then."""
@@ -43,7 +55,7 @@ class Lane:
                 {rank: (a, b) for rank, (a, b) in zip(self._others, words, strict=True)}
             )
 
-    def queue(self, exchange: _core.DeviceExchange) -> None:
+    def queue(self, exchange: _core.DeviceSchedule) -> None:
         """Queue an attempt on the lane's stream, which must be the current one."""
         if self._workspace is None or len(self._workspace) < exchange.workspace_bytes:
             self._workspace = None  # The allocator may then reuse it.
@@ -51,7 +63,7 @@ class Lane:
         self._run(exchange, self._workspace, self._over_group)
         self._queued.record()
 
-    def run_apart(self, exchange: _core.DeviceExchange) -> None:
+    def run_apart(self, exchange: _core.DeviceSchedule) -> None:
         """Make a whole attempt through the host, which no collective of the user's group delays."""
         with _compat.on_stream(self._apart):
             self._run(exchange, self._new_workspace(exchange), self._over_host)
@@ -83,13 +95,13 @@ class Lane:
     def close(self) -> None:
         self._workspace = None
 
-    def _new_workspace(self, exchange: _core.DeviceExchange) -> torch.Tensor:
+    def _new_workspace(self, exchange: _core.DeviceSchedule) -> torch.Tensor:
         with torch.inference_mode(False):
             return torch.zeros(exchange.workspace_bytes, dtype=torch.uint8, device=self._device)
 
     def _run(
         self,
-        exchange: _core.DeviceExchange,
+        exchange: _core.DeviceSchedule,
         workspace: torch.Tensor,
         move: Callable[[Messages], None],
     ) -> None:

@@ -37,9 +37,9 @@ _OVERDUE_S = 1.0  # after its arrival, when a deferred transfer is settled witho
 
 
 @dataclass
-class _Flight:
+class Flight:
     transfer: Transfer
-    exchange: _core.DeviceExchange
+    exchange: _core.DeviceSchedule
     tensors: tuple[torch.Tensor, ...]  #: The source comes first. A repeat needs them all.
     gather: Job | None  #: completes the operation inside the node
     queued: torch.Event
@@ -70,10 +70,14 @@ class DeviceRoute:
         supervisor.on_abort.insert(0, self.lane.abort_if_stuck)
         self._gathers = torch.Stream(device)  # A generic stream would ignore a CUDA one's events.
         self._series: dict[Layout, _core.DeviceSeries] = defaultdict(_core.DeviceSeries)
-        self._flights: dict[Transfer, _Flight] = {}
+        self._flights: dict[Transfer, Flight] = {}
         self._numbers = itertools.count()
         self._watch = Watch(self._settle_overdue)
         self._close_watch = finalizers.register(self, self._watch.close)
+
+    def connect(self) -> None:
+        self.lane.span(is_by_node=True)
+        self.lane.connect()
 
     def takes(self, layout: Layout, operands: Operands) -> bool:
         source = operands.source
@@ -89,27 +93,15 @@ class DeviceRoute:
         self._agreements.require(layout)
         if any(other.is_deferred and other.layout == layout for other in list(self._flights)):
             context.backlog.settle_deferred()  # All ranks must predict from the same sizes.
-        self._step.note_exchange(transfer)
+        self._note_exchange(transfer)
         scale = average(self._supervisor.maximum) if callable(average) else None
         transfer.stage = Stage.EXCHANGING
         self.lane.stream.wait_stream(torch.cuda.current_stream(source.device))
         with self._on(self.lane.stream, gathers=False):
-            values, gather = source, None
-            if self._node is not None:
-                values, gather = self._node.take(
-                    layout, source, None, context.world if average else 1
-                )
-            output = values if layout.operation != REDUCE_SCATTER else operands.output
-            assert output is not None
-            for tensor in (source, output):
-                tensor.record_stream(self.lane.stream)
-            rule = self._rule(values, scale, divides=average is True)
-            only_measures = layout not in self._series
-            exchange = self._exchange(layout, values, output, rule)
+            only_measures = self._is_new(layout)
+            exchange, tensors, gather = self._begin(layout, source, operands, scale)
             self.lane.queue(exchange)
-            flight = _Flight(
-                transfer, exchange, (source, values, output), gather, torch.cuda.Event()
-            )
+            flight = Flight(transfer, exchange, tensors, gather, torch.cuda.Event())
             if gather is not None and flight.gathers_early:
                 gather()
             flight.queued.record()
@@ -119,6 +111,27 @@ class DeviceRoute:
             context.backlog.settle(transfer)
         elif transfer.is_deferred:
             self._watch.wake()
+
+    def _is_new(self, layout: Layout) -> bool:
+        return layout not in self._series
+
+    def _note_exchange(self, transfer: Transfer) -> None:
+        self._step.note_exchange(transfer)
+
+    def _begin(
+        self, layout: Layout, source: torch.Tensor, operands: Operands, scale: Scale | None
+    ) -> tuple[_core.DeviceSchedule, tuple[torch.Tensor, ...], Job | None]:
+        """Sum inside the node, and return a flight's exchange, tensors and gather."""
+        values, gather = source, None
+        if self._node is not None:
+            divisor = self._context.world if operands.average else 1
+            values, gather = self._node.take(layout, source, None, divisor)
+        output = values if layout.operation != REDUCE_SCATTER else operands.output
+        assert output is not None
+        for tensor in (source, output):
+            tensor.record_stream(self.lane.stream)
+        rule = self._rule(values, scale, divides=operands.average is True)
+        return self._exchange(layout, values, output, rule), (source, values, output), gather
 
     def _rule(self, values: torch.Tensor, scale: Scale | None, *, divides: bool) -> _core.SumRule:
         """Where a rule cannot give the bits that DDP expects, the values are scaled here."""
@@ -170,7 +183,7 @@ class DeviceRoute:
                     self._context.backlog.settle(flight.transfer, is_alone=True)
         return bool(deferred) and self._supervisor.error is None
 
-    def _settle(self, flights: list[_Flight], is_alone: bool) -> None:
+    def _settle(self, flights: list[Flight], is_alone: bool) -> None:
         began, unchecked = time.monotonic(), flights
         while unchecked:
             last = unchecked[-1]
@@ -192,7 +205,7 @@ class DeviceRoute:
         for flight in flights:
             self._finish(flight)
 
-    def _repeat(self, flight: _Flight, is_alone: bool) -> None:
+    def _repeat(self, flight: Flight, is_alone: bool) -> None:
         flight.has_repeated = True
         if not flight.transfer.is_deferred:  # A peer that waits for one of those would not join.
             self._context.backlog.settle_deferred(is_alone=True)
@@ -204,19 +217,26 @@ class DeviceRoute:
                 self.lane.queue(flight.exchange)
                 flight.queued.record()
 
-    def _finish(self, flight: _Flight) -> None:
+    def _finish(self, flight: Flight) -> None:
+        self._count(flight)
+        if flight.gather is not None and not flight.gathers_early:
+            flight.transfer.gather = partial(self._gather, flight)
+        del self._flights[flight.transfer]
+        self._deliver(flight)
+
+    def _count(self, flight: Flight) -> None:
+        assert isinstance(flight.exchange, _core.DeviceExchange)
         context, transfer, traffic = self._context, flight.transfer, flight.exchange.traffic
         operation = transfer.layout.operation
         phases = 2 if operation == ALL_REDUCE else 1
         ring_bytes = self._supervisor.peers.nodes.ring_bytes(flight.tensors[0].nbytes, phases)
         context.counters.add_on_device(operation, traffic, ring_bytes, context.options.labels()[0])
         context.tuner.note_bytes(traffic.reduction.sent + traffic.gather.sent, ring_bytes)
-        if flight.gather is not None and not flight.gathers_early:
-            transfer.gather = partial(self._gather, flight)
-        del self._flights[transfer]
-        self._supervisor.finish(transfer)
 
-    def _gather(self, flight: _Flight) -> torch.Stream:
+    def _deliver(self, flight: Flight) -> None:
+        self._supervisor.finish(flight.transfer)
+
+    def _gather(self, flight: Flight) -> torch.Stream:
         """The lane's stream may have later transfers, which must not delay this one."""
         assert flight.gather is not None
         for tensor in flight.tensors:
@@ -252,7 +272,7 @@ class DeviceRoute:
         self.lane.close()
 
 
-def _has_fitted(flight: _Flight) -> bool:
+def _has_fitted(flight: Flight) -> bool:
     try:
         return bool(flight.exchange.check())
     except CorruptError as error:
