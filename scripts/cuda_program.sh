@@ -9,12 +9,12 @@ source=$1 nodes=$2 per_node=$3
 cuda=$PWD/build/nvcc/nvidia/cu13 nccl=$PWD/build/nvidia/nvidia/nccl
 program=build/cuda-programs/$(basename "${source%.*}")
 mkdir -p "${program%/*}"
-includes=(-std=c++20 -O2 -Iinclude -Isrc -isystem "$cuda/include" -isystem "$nccl/include"
+includes=(-std=c++20 -O2 -Iinclude -Isrc -Itests/cpp -isystem "$cuda/include" -isystem "$nccl/include"
   -isystem build/nvidia/nvidia/cu13/include)
 libraries=(build/release/libgradwire.a -lzstd -lgtest_main -lgtest "$nccl/lib/libnccl.so.2"
   "$cuda/lib/libcudart.so.13" "-Wl,-rpath,$nccl/lib:$cuda/lib")
 export NCCL_NET=Socket NCCL_SOCKET_IFNAME=lo NCCL_RAS_ENABLE=0
-export WORLD_SIZE=$((nodes * per_node)) LOCAL_RANK=0
+export NODES=$nodes WORLD_SIZE=$((nodes * per_node)) LOCAL_RANK=0
 
 compiler=($(command -v ccache) "${CXX:-c++}" -Wall -Wextra -Werror -xc++)
 if [ "${GRADWIRE_TEST_DEVICE:-}" = cuda ] && [ -z "${CUDA_ON_CPU:-}" ]; then

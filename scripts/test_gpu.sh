@@ -17,7 +17,7 @@ if [ "$GRADWIRE_TEST_DEVICE" = cuda ] && [ -z "${CUDA_ON_CPU:-}" ] && nvidia-smi
   for layout in '2 1' '3 1' '2 2'; do scripts/cuda_program.sh tests/cuda/collectives_test.cc $layout; done
   scripts/cuda_program.sh examples/cuda_train/train.cu 2 1
   NCCL_SOCKET_IFNAME=lo GLOO_SOCKET_IFNAME=lo CUBLAS_WORKSPACE_CONFIG=:4096:8 \
-    "$python" -m pytest --noconftest tests/cuda/test_device_{messages,route}.py
+    "$python" -m pytest --noconftest tests/cuda/test_device_{messages,route}.py tests/cuda/test_sparse_route.py
   if [ "$(nvidia-smi -L | wc -l)" = 1 ]; then
     echo "test-gpu: the kernels have passed. The scenarios of the other routes need two GPUs."
     exit 0

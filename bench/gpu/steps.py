@@ -23,12 +23,15 @@ import transformers
 from bench.gpu import ranks
 from testbed import links
 
-#: The options of ``attach``. "host" is the route that does not use the kernels.
+#: The options of ``attach``. "host" is the route that does not use the kernels, and "local"
+#: exchanges nothing.
 CONTENDERS: dict[str, tuple[str, dict[str, Any]] | None] = {
     "nccl": None,
     "lossless": ("lossless", {}),
     "auto": ("auto", {}),
     "host": ("lossless", {"piece_elements": 2**20}),
+    "dgc": ("dgc(warmup=0)", {}),
+    "local": None,
 }
 WARM_UP = {"auto": 13}  # Its two trials take 12 steps.
 TURNS = 3
@@ -64,7 +67,9 @@ def measure(args: argparse.Namespace, bert: torch.nn.Module, precision: str) -> 
         steps, states = {}, {}
         for name in args.contenders:
             own = copy.deepcopy(bert).to(torch.bfloat16 if precision == "bf16" else torch.float32)
-            model = torch.nn.parallel.DistributedDataParallel(own, gradient_as_bucket_view=True)
+            model = own
+            if name != "local":
+                model = torch.nn.parallel.DistributedDataParallel(own, gradient_as_bucket_view=True)
             if (choice := CONTENDERS[name]) is not None:
                 states[name] = gradwire.torch.attach(model, choice[0], **choice[1])
                 cleanup.callback(states[name].close)
@@ -77,16 +82,17 @@ def measure(args: argparse.Namespace, bert: torch.nn.Module, precision: str) -> 
                 times[name] += [step() for _ in range(args.steps)]
         ms = {name: statistics.median(each) for name, each in times.items()}
         cells = [f"{ms['nccl']:.0f} ms"]
-        for name, state in states.items():
-            stats = state.stats()
-            note = stats.route if name == "auto" else f"{stats.size_fraction:.2f}"
+        for name in args.contenders[1:]:
+            stats = states[name].stats() if name in states else None
+            note = f"{stats.size_fraction:.2g}" if stats else "0"
+            note = stats.route if stats and name == "auto" else note
             cells.append(f"{ms['nccl'] / ms[name]:.2f} ({note})")
         return " | ".join(cells)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--gbit", nargs="+", type=float, default=[10, 25, 0], help="0: unshaped")
+    parser.add_argument("--gbit", nargs="+", type=float, default=[1, 10, 25, 0], help="0: unshaped")
     parser.add_argument("--precisions", nargs="+", default=["bf16", "autocast"])
     parser.add_argument("--contenders", nargs="+", default=[*CONTENDERS], choices=CONTENDERS)
     parser.add_argument("--batch", type=int, default=32, help="sequences of 128 tokens per rank")

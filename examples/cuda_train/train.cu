@@ -1,9 +1,9 @@
 // Trains a linear autoencoder on several GPUs, and averages its gradients with gradwire::cuda.
 //
-//   RANK=0 WORLD_SIZE=2 LOCAL_RANK=0 cuda_train FILE
+//   RANK=0 WORLD_SIZE=2 LOCAL_RANK=0 [SPEC="dgc(warmup=20)"] cuda_train FILE
 //
 // Start one process for each GPU. Rank 0 passes NCCL's id to the others in FILE, which all of them
-// must see and which must not exist yet.
+// must see and which must not exist yet. The default spec is "lossless".
 #include <chrono>
 #include <cuda_runtime.h>
 #include <filesystem>
@@ -88,9 +88,14 @@ void train(int rank, ncclComm_t comm, cudaStream_t compute, cudaStream_t network
     check(cudaEventRecord(done, first));
     check(cudaStreamWaitEvent(second, done));
   };
-  const auto average = [&](float* layer) {
+  const char* const spec = std::getenv("SPEC");
+  gradwire::cuda::GradientAverager averager(
+      comm, network, spec != nullptr ? spec : "lossless",
+      {{"encoder", {kWidth, kWidth}}, {"decoder", {kWidth, kWidth}}});
+  averager.set_optimizer(gradwire::cuda::SgdSettings{.momentum = 0});
+  const auto ready = [&](int layer) {
     order(compute, network);
-    gradwire::cuda::all_reduce(layer, layer, kWeights, ncclFloat, ncclAvg, comm, network);
+    averager.ready(layer);
   };
 
   for (int step = 1; step <= kSteps; ++step) {
@@ -99,15 +104,15 @@ void train(int rank, ncclComm_t comm, cudaStream_t compute, cudaStream_t network
     launch(kActivations, multiply, error, hidden, kRows, weights + kWeights, kRows, kWidth);
     launch(kActivations, subtract, error, x, 1.0F);
 
-    // The second layer's gradient travels while the first one's is computed.
-    gradwire::cuda::Overlap overlap(comm);
+    // In a larger model, the later layers' gradients travel while the others are computed.
+    averager.begin(gradients);
     launch(kWeights, multiply, gradients + kWeights, hidden, kTransposed, error, kRows, kBatch);
-    average(gradients + kWeights);
+    ready(1);
     launch(kActivations, multiply, hidden_error, error, kRows, weights + kWeights, kTransposed,
            kWidth);
     launch(kWeights, multiply, gradients, x, kTransposed, hidden_error, kRows, kBatch);
-    average(gradients);
-    overlap.finish();
+    ready(0);
+    averager.finish();
     order(network, compute);
     launch(2 * kWeights, subtract, weights, gradients, 0.1F / kBatch);
 
@@ -119,6 +124,9 @@ void train(int rank, ncclComm_t comm, cudaStream_t compute, cudaStream_t network
     const double loss = std::inner_product(errors.begin(), errors.end(), errors.begin(), 0.0);
     std::cout << "step " << step << ": loss " << loss / kActivations << '\n';
   }
+  for (const std::string& warning : averager.take_warnings()) std::cerr << warning << '\n';
+  if (const auto lossy = averager.stats(); lossy.original_bytes > 0)
+    std::cout << spec << " sent " << 100 * lossy.sent_bytes / lossy.original_bytes << "%\n";
   check(cudaFree(weights));
 }
 
@@ -135,9 +143,9 @@ int main(int count, char** arguments) try {
   train(rank, comm, compute, network);
 
   const gradwire::cuda::Stats stats = gradwire::cuda::stats(comm);
-  if (stats.coded_calls == 0)
+  if (stats.plain_calls > 0)
     std::cout << "nothing was coded: " << stats.why_plain << '\n';
-  else
+  else if (stats.coded_calls > 0)
     std::cout << "sent " << 100 * stats.sent_bytes / stats.original_bytes << "% of the bytes\n";
   gradwire::cuda::release(comm);
   check(ncclCommDestroy(comm));

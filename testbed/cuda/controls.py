@@ -65,6 +65,7 @@ class Counts(NamedTuple):
     spun_ns: int
     own_kernels: int  #: of gradwire, which are among `kernels`
     bytes_to_host: int  #: that copies have brought from a device
+    pool_bytes: int  #: that gradwire holds outside PyTorch's allocator
 
 
 def counts() -> Counts:

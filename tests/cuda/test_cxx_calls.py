@@ -23,9 +23,15 @@ def test_the_collectives(nodes, per_node):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "outcome"), [(2, "sent 84% of the bytes"), (1, "all ranks are on one node")]
+    ("nodes", "spec", "outcome"),
+    [
+        (2, "lossless", "sent 84% of the bytes"),
+        (1, "lossless", "all ranks are on one node"),
+        (2, "dgc(warmup=20)", "dgc(warmup=20) sent 1%"),
+    ],
 )
-def test_the_example_trains(nodes, outcome):
+def test_the_example_trains(nodes, spec, outcome, monkeypatch):
+    monkeypatch.setenv("SPEC", spec)
     printed = run_ranks_of("examples/cuda_train/train.cu", nodes, 2 // nodes)
     first, last = (re.findall(rf"step {step}: loss ([\d.]+)", printed) for step in (1, 30))
     assert max(map(float, last)) < min(map(float, first)) / 5

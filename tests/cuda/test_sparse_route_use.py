@@ -1,5 +1,6 @@
 """When dgc runs on the device, what that costs, and how it fails."""
 
+import os
 import types
 from unittest import mock
 
@@ -154,6 +155,31 @@ def meet_a_nan_in_a_hybrid_model(rank, world):
 
 def test_a_nan_ends_a_hybrid_model_on_all_ranks():
     run(meet_a_nan_in_a_hybrid_model, 4)
+
+
+def train_on_a_full_device(rank, world):
+    """From the fourth step on, there is no memory for a further copy of the state."""
+    device, results = join(1), []
+    for is_full in (False, True):
+        model = replicated(device)
+        with mock.patch.object(_core, "RESERVE_BYTES", 8):
+            state, optimizer = attach(model, "dgc"), sgd(model)
+        for number in range(7):
+            if is_full and number == 3:
+                os.environ["CUDA_ON_CPU_POOL_BYTES"] = str(controls.counts().pool_bytes)
+            before = controls.counts().bytes_to_host
+            step(model, number, 50 if number == 4 else 1)
+            copied = controls.counts().bytes_to_host - before
+            results += [copied] * (number == 4)
+            nn.utils.clip_grad_norm_(model.parameters(), 100)
+            optimizer.step()
+        results.append(bits(model.parameters()))
+        state.close()
+    return results[2] - results[0] > 4 * 10**4, results[1] == results[3]
+
+
+def test_a_spike_on_a_full_device_is_copied_to_the_host():
+    assert run(train_on_a_full_device, 2) == [(True, True)] * 2
 
 
 def count_bytes(rank, world):

@@ -91,6 +91,19 @@ int release_in_stream(void* memory, void* stream) {
   return kSuccess;
 }
 
+/// CUDA_ON_CPU_POOL_BYTES makes the device full beyond so many.
+int allocate_from_pool(void** out, std::size_t size) {
+  const char* const limit = std::getenv("CUDA_ON_CPU_POOL_BYTES");  // NOLINT(*-mt-unsafe)
+  if (limit != nullptr && counts().pool_bytes + size > std::stoull(limit)) return kOutOfMemory;
+  counts().pool_bytes += size;
+  return allocate_on_device(out, size);
+}
+
+int release_to_pool(void* memory, void* stream) {
+  counts().pool_bytes -= Ranges::instance().around(memory).size();
+  return release_in_stream(memory, stream);
+}
+
 int address_range(void** base, std::size_t* size, void* pointer) {
   const auto range = Ranges::instance().around(pointer);
   give(base, on_device(range.data(), device_of(pointer)));
@@ -182,8 +195,8 @@ Functions memory_functions() {
       {"cudaMemsetAsync", fill_async},
       {"cuMemAlloc", allocate_on_device},
       {"cuMemFree", release_when_idle},
-      {"cuMemAllocAsync", allocate_on_device},
-      {"cuMemFreeAsync", release_in_stream},
+      {"cuMemAllocAsync", allocate_from_pool},
+      {"cuMemFreeAsync", release_to_pool},
       {"cuMemHostAlloc", allocate_pinned},
       {"cuMemcpyAsync", copy_any},
       {"cuMemsetD8Async", fill_async},
