@@ -1,6 +1,6 @@
 // Trains a linear autoencoder on several GPUs, and averages its gradients with gradwire::cuda.
 //
-//   RANK=0 WORLD_SIZE=2 LOCAL_RANK=0 [SPEC="dgc(warmup=20)"] cuda_train FILE
+//   RANK=0 WORLD_SIZE=2 LOCAL_RANK=0 [SPEC="dgc(keep=0.02,warmup=10)"] cuda_train FILE
 //
 // Start one process for each GPU. Rank 0 passes NCCL's id to the others in FILE, which all of them
 // must see and which must not exist yet. The default spec is "lossless".

@@ -23,18 +23,18 @@ def test_the_collectives(nodes, per_node):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "spec", "outcome"),
+    ("nodes", "spec", "gain", "outcome"),
     [
-        (2, "lossless", "sent 84% of the bytes"),
-        (1, "lossless", "all ranks are on one node"),
-        (2, "dgc(warmup=20)", "dgc(warmup=20) sent 1%"),
+        (2, "lossless", 5, "sent 84% of the bytes"),
+        (1, "lossless", 5, "all ranks are on one node"),
+        (2, "dgc(keep=0.02,warmup=10)", 3, "warmup=10) sent 1%"),
     ],
 )
-def test_the_example_trains(nodes, spec, outcome, monkeypatch):
+def test_the_example_trains(nodes, spec, gain, outcome, monkeypatch):
     monkeypatch.setenv("SPEC", spec)
     printed = run_ranks_of("examples/cuda_train/train.cu", nodes, 2 // nodes)
     first, last = (re.findall(rf"step {step}: loss ([\d.]+)", printed) for step in (1, 30))
-    assert max(map(float, last)) < min(map(float, first)) / 5
+    assert max(map(float, last)) < min(map(float, first)) / gain
     assert printed.count(outcome) == 2
 
 

@@ -11,13 +11,7 @@ from bench.methods.train import TASKS, Job, Result
 #: The published DGC warms up for one epoch. As in its authors' code, the CNN's biases are dense.
 #: Those of so small an LSTM would be most of its bytes, so they are sparsified too.
 SPECS = {
-    "cnn_long": [
-        "dense",
-        "dgc(keep=0.001,warmup=390,defaults=plain)",
-        "dgc",
-        "dgc(keep=0.001,warmup=390,defaults=plain,exact=true)",
-        "dgc(exact=true)",
-    ],
+    "cnn_long": ["dense", "dgc(keep=0.001,warmup=390,defaults=plain)", "dgc"],
     "lstm_long": [
         "dense",
         "dgc(keep=0.001,warmup=400,clip=1,dense_vectors=false,defaults=plain)",
