@@ -8,6 +8,7 @@
 #include "base/number.h"
 #include "device/exchange.h"
 #include "device/message.h"
+#include "device/sparse/bucket.h"
 #include "exchange/exact/addition.h"
 
 namespace gradwire::device {
@@ -91,13 +92,44 @@ bool has_the_hosts_results(Device& device, Stream stream, DType dtype) {
   return result() == sums;
 }
 
+/// Two steps of a single party, on a tensor that takes two levels of its tree.
+bool selects_as_the_host(Device& device, Stream stream, DType dtype) {
+  constexpr std::size_t kCount = 33 * sparse::kRun + 77;
+  constexpr const char* kSpec = "dgc(exact=true,warmup=0,momentum=0.9,clip=1)";
+  LossyState state(kSpec, 0, 1);
+  LossyState host_state(kSpec, 0, 1);
+  const LossyBucket plan(state, 0, dtype, {{.name = "weight", .shape = {kCount}}});
+  LossyBucket on_host(host_state, 0, dtype, {{.name = "weight", .shape = {kCount}}});
+  sparse::Bucket bucket(std::make_shared<sparse::Memory>(device, stream, sizeof(u64)));
+  HostBytes means = made_up_gradient(dtype, kCount);
+  HostBytes found(means.size());
+  const DeviceBuffer values(device, means.size(), stream);
+  device.copy(values.address(), address_of(means.data()), means.size(), stream);
+  for (u32 step = 0; step < 2; ++step) {
+    bucket.begin(state, plan, 0, {.values = {.address = values.address(), .dtype = dtype}});
+    const DeviceBuffer workspace(device, bucket.workspace_bytes(), stream);
+    while (bucket.next(workspace.address(), stream)) continue;
+    device.copy(address_of(found.data()), values.address(), found.size(), stream);
+    device.wait(stream);
+    on_host.reduce(means, step);
+    if (!bucket.check() || found != means) return false;
+    if (bucket.mean_norms().at(0).second != on_host.mean_norms().at(0)) return false;
+    state.end_step(true);
+    host_state.end_step(true);
+  }
+  return true;
+}
+
 }  // namespace
 
 void check_kernels(Device& device, Stream stream) {
   for (const DType dtype : {DType::bf16, DType::f16, DType::f32}) {
     std::string problem = "their results differ from the host's";
     try {
-      if (has_the_hosts_results(device, stream, dtype)) continue;
+      // The dtype changes only how the sparse kernels load and store.
+      if (has_the_hosts_results(device, stream, dtype) &&
+          (dtype != DType::bf16 || selects_as_the_host(device, stream, dtype)))
+        continue;
     } catch (const Error& error) {
       problem = error.what();
     }

@@ -104,6 +104,11 @@ int release_to_pool(void* memory, void* stream) {
   return release_in_stream(memory, stream);
 }
 
+int release_to_pool_when_idle(void* memory) {
+  counts().pool_bytes -= Ranges::instance().around(memory).size();
+  return release_when_idle(memory);
+}
+
 int address_range(void** base, std::size_t* size, void* pointer) {
   const auto range = Ranges::instance().around(pointer);
   give(base, on_device(range.data(), device_of(pointer)));
@@ -193,8 +198,8 @@ Functions memory_functions() {
       {"cudaMemcpyAsync", copy_async},
       {"cudaMemset", [](void* to, int x, std::size_t n) { return fill_async(to, x, n, nullptr); }},
       {"cudaMemsetAsync", fill_async},
-      {"cuMemAlloc", allocate_on_device},
-      {"cuMemFree", release_when_idle},
+      {"cuMemAlloc", allocate_from_pool},
+      {"cuMemFree", release_to_pool_when_idle},
       {"cuMemAllocAsync", allocate_from_pool},
       {"cuMemFreeAsync", release_to_pool},
       {"cuMemHostAlloc", allocate_pinned},

@@ -30,7 +30,7 @@ struct Counts {
   std::atomic<std::uint64_t> spun_ns;
   std::atomic<std::uint64_t> own_kernels;    ///< of gradwire, which are among `kernels`
   std::atomic<std::uint64_t> bytes_to_host;  ///< that copies have brought from a device
-  std::atomic<std::uint64_t> pool_bytes;  ///< that cuMemAllocAsync has given out and not got back
+  std::atomic<std::uint64_t> pool_bytes;     ///< that the driver's cuMemAlloc calls have given out
 };
 Counts& counts();
 
