@@ -29,7 +29,6 @@ struct AveragerStats {
   std::uint64_t original_bytes = 0;  ///< This is a rank's share of an uncompressed ring all-reduce.
   double wait_seconds = 0;           ///< This is the communication that overlap has not hidden.
   Algorithm algorithm = Algorithm::none;  ///< This is how the last successful step was exchanged.
-  double link_bytes_per_s = 0;            ///< "auto" measures it, unless all ranks share memory.
 };
 
 /// The averager's own buffer for the gradients. Any copy keeps the memory alive.

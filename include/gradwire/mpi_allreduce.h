@@ -8,9 +8,9 @@
 extern "C" {
 #endif
 
-/* Takes the place of MPI_Allreduce, on all ranks of a call. A sum of MPI_FLOAT or MPI_DOUBLE on an
- * intracommunicator is that of gradwire::mpi::allreduce with its defaults, and needs host memory.
- * Any other call goes to MPI.
+/* Takes the place of MPI_Allreduce, on all ranks of a call. A sum of at least 8 KiB of MPI_FLOAT or
+ * MPI_DOUBLE in host memory, on an intracommunicator, is that of gradwire::mpi::allreduce with its
+ * defaults and no time limit. Any other call goes to PMPI_Allreduce.
  *
  * An error goes to the communicator's error handler. If that returns, so does this function, with a
  * code for which MPI_Error_string gives the reason. */

@@ -15,7 +15,7 @@ NB_MODULE(_core, module) {
   module.def("usable_cores", &gradwire::usable_cores, nanobind::arg("ranks") = 1);
   module.def("coding_pays", [](double link_s, double coding_s, double size_fraction) {
     return gradwire::training::coding_pays(
-        {.link_s = link_s, .coding_s = coding_s, .size_fraction = size_fraction, .competes = true});
+        {.link_s = link_s, .coding_s = coding_s, .size_fraction = size_fraction});
   });
   module.def("available_memory", &gradwire::available_memory);
   module.def("is_disabled", &gradwire::is_disabled);

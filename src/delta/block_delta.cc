@@ -3,6 +3,7 @@
 #include <memory>
 
 #include "base/fail.h"
+#include "base/per_thread.h"
 #include "base/simd/fetch.h"
 #include "base/simd/vector.h"
 #include "stages/cascade/cascade.h"
@@ -27,10 +28,7 @@ struct DeltaMemory {
   cascade::Workspace workspace;
 };
 
-DeltaMemory& delta_memory() {
-  thread_local const auto memory = std::make_unique<DeltaMemory>();
-  return *memory;
-}
+DeltaMemory& delta_memory() { return per_thread<DeltaMemory>(); }
 
 #ifdef GRADWIRE_VECTOR
 /// Returns how many words it has done.

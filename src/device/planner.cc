@@ -88,7 +88,6 @@ bool DevicePlanner::pays(double size_fraction) const {
       .link_s = plain_.link_s,
       .coding_s = coding_s_,
       .size_fraction = size_fraction,
-      .competes = true,
   });
 }
 

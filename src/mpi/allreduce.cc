@@ -7,6 +7,7 @@
 #include "mpi/control/channel.h"
 #include "mpi/control/comparison.h"
 #include "mpi/control/lossy_call.h"
+#include "training/host/host_memory.h"
 #include "training/host/local_group.h"
 
 namespace gradwire::mpi {
@@ -148,17 +149,52 @@ LocalGroup local_group(MPI_Comm comm, std::string_view spec,
                                       channel->communicator().nodes());
 }
 
+namespace {
+
+/// MPI sums fewer bytes faster, since the ranks need not compare their calls.
+constexpr std::size_t kLeastDropInBytes = std::size_t{8} << 10U;
+/// A channel takes two of MPI's communicators, of which MPICH has 2,048.
+constexpr std::size_t kMostDropInChannels = 128;
+
+/// Returns false on all ranks if the call is left to MPI. Their buffers may be of different kinds.
+bool sum_in_place_of_mpi(const AllreduceCall::Arguments& arguments, MPI_Comm comm) {
+  using training::host::is_on_device;
+  if (!Channel::find(comm) &&
+      !is_true_on_several(!is_on_device(arguments.sendbuf) && !is_on_device(arguments.recvbuf) &&
+                              Channel::count() < kMostDropInChannels,
+                          comm))
+    return false;
+  const std::shared_ptr<Channel> channel = Channel::of(comm);
+  const Options options;
+  AllreduceCall call(arguments, options);
+  channel->start(call);
+  channel->wait(call);
+  if (const std::optional<Error>& error = call.error(); error && call.has_summed())
+    throw Error(*error);
+  return call.has_summed();
+}
+
+}  // namespace
 }  // namespace gradwire::mpi
 
 int gradwire_mpi_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype,
                            MPI_Op op, MPI_Comm comm) {
   using namespace gradwire::mpi;
-  if (op != MPI_SUM || !dtype_of(datatype) || !is_usable(comm))
-    return plain_allreduce(sendbuf, recvbuf, count, datatype, op, comm);
+  const std::optional<gradwire::DType> dtype = dtype_of(datatype);
+  const bool is_large =
+      dtype && std::cmp_greater_equal(count, kLeastDropInBytes / gradwire::element_size(*dtype));
   try {
-    allreduce(sendbuf, recvbuf, count, datatype, op, comm);
-    return MPI_SUCCESS;
+    const AllreduceCall::Arguments arguments{
+        .sendbuf = sendbuf,
+        .recvbuf = recvbuf,
+        .count = count,
+        .datatype = datatype,
+        .is_drop_in = true,
+    };
+    if (is_large && op == MPI_SUM && is_usable(comm) && sum_in_place_of_mpi(arguments, comm))
+      return MPI_SUCCESS;
   } catch (...) {
     return raise_error(comm, current_error());
   }
+  return plain_allreduce(sendbuf, recvbuf, count, datatype, op, comm);
 }

@@ -5,6 +5,7 @@
 #include "mpi/collectives/multiplexed.h"
 #include "mpi/control/channel.h"
 #include "mpi/control/comparison.h"
+#include "training/host/host_memory.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -50,6 +51,7 @@ class GossipRound final : public Task {
 
   bool exchange() {
     if (!round_) {
+      training::host::check_on_host("values", values_.data());
       context_->exchanges.forbid_forwarding();
       round_ = std::make_unique<Multiplexed>(*context_, [this] {
         std::vector<std::unique_ptr<Exchange>> made;

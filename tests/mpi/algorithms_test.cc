@@ -5,8 +5,6 @@
 #include <sys/resource.h>
 
 #include "averager_testing.h"
-#include "gradwire/mpi_allreduce.h"
-#include "mpi/collectives/coding_choice.h"
 
 namespace gradwire::testing {
 namespace {
@@ -20,7 +18,7 @@ class WithoutSharedMemory {
  public:
   explicit WithoutSharedMemory(bool applies) {
     ::getrlimit(RLIMIT_FSIZE, &usual_);
-    const rlimit small{.rlim_cur = 1U << 20U, .rlim_max = usual_.rlim_max};
+    const rlimit small{.rlim_cur = 1U << 15U, .rlim_max = usual_.rlim_max};
     if (applies && world_rank() + 1 == world_size()) ::setrlimit(RLIMIT_FSIZE, &small);
   }
   ~WithoutSharedMemory() { ::setrlimit(RLIMIT_FSIZE, &usual_); }
@@ -218,7 +216,6 @@ TEST(Algorithms, FollowTheSpecAndTheNodes) {
                                                 : GradientAverager(comm.get(), small_model());
     flat_step(averager, 0);
     EXPECT_EQ(warnings_of(averager), "");
-    EXPECT_EQ(averager.stats().link_bytes_per_s > 0, spec == nullptr && label > 0);
     return averager.stats().algorithm;
   };
   EXPECT_EQ(algorithm_of(0, nullptr), Algorithm::shared_memory);
@@ -231,22 +228,6 @@ TEST(Algorithms, FollowTheSpecAndTheNodes) {
   EXPECT_EQ(own, chosen);
   const WithoutSharedMemory limit(true);
   EXPECT_EQ(algorithm_of(0, "none"), Algorithm::direct);
-}
-
-TEST(Algorithms, CodeWhereTheLinkTheCoderAndTheDataMakeItPay) {
-  constexpr std::uint64_t kBytes = 1U << 24U;
-  const auto codes = [](double gbit, mpi::CodingCost cost, std::uint64_t bytes, bool competes) {
-    return mpi::CodingChoice(cost, competes).codes({.byte_s = 8e-9 / gbit, .trip_s = 2e-5}, bytes);
-  };
-  const mpi::CodingCost dense{.byte_s = 2.5e-10, .size_fraction = 0.84};
-  EXPECT_TRUE(codes(1, dense, kBytes, false));
-  EXPECT_FALSE(codes(25, dense, kBytes, false));
-  EXPECT_FALSE(codes(1, dense, 4096, false)) << "the closing vote takes longer than it saves";
-  EXPECT_FALSE(codes(1, {.byte_s = 1e-8, .size_fraction = 0.84}, kBytes, false));
-  EXPECT_FALSE(codes(0.1, {.byte_s = 2.5e-10, .size_fraction = 1}, kBytes, false));
-  EXPECT_TRUE(codes(4, dense, kBytes, false));
-  EXPECT_FALSE(codes(4, dense, kBytes, true)) << "the backward pass would lose more";
-  EXPECT_TRUE(codes(5, {.byte_s = 2.5e-10, .size_fraction = 0.35}, kBytes, true));
 }
 
 TEST(Algorithms, LetASharedBufferOutliveItsAverager) {
@@ -304,40 +285,6 @@ TEST(FinishedRank, IsNoticedWithoutATimeout) {
     }
     MPI_Barrier(MPI_COMM_WORLD);
   }
-}
-
-TEST(CFunction, SumsFloatsHandsOverTheRestAndCallsTheErrorHandler) {
-  const LabeledComm comm("");
-  const Problem problem(DType::f32, 30001, mpi::Options(), 98);
-  Bytes buffer = problem.input;
-  EXPECT_EQ(
-      gradwire_mpi_allreduce(MPI_IN_PLACE, buffer.data(), 30001, MPI_FLOAT, MPI_SUM, comm.get()),
-      MPI_SUCCESS);
-  EXPECT_TRUE(buffer == problem.expected);
-  int count = 1;
-  auto largest = static_cast<float>(world_rank());
-  gradwire_mpi_allreduce(MPI_IN_PLACE, &count, 1, MPI_INT, MPI_SUM, comm.get());
-  gradwire_mpi_allreduce(MPI_IN_PLACE, &largest, 1, MPI_FLOAT, MPI_MAX, comm.get());
-  EXPECT_EQ(count, world_size());
-  EXPECT_EQ(largest, world_size() - 1);
-
-  static int handled = MPI_SUCCESS;
-  MPI_Errhandler handler = MPI_ERRHANDLER_NULL;
-  struct Handler {
-    // NOLINTNEXTLINE(*-non-const-parameter, *-variadic-*): this is MPI's signature
-    static void note(MPI_Comm* /*comm*/, int* code, ...) { handled = *code; }
-  };
-  MPI_Comm_create_errhandler(Handler::note, &handler);
-  MPI_Comm_set_errhandler(comm.get(), handler);
-  MPI_Errhandler_free(&handler);
-  const int code = gradwire_mpi_allreduce(MPI_IN_PLACE, buffer.data(), world_rank() == 0 ? -1 : 5,
-                                          MPI_FLOAT, MPI_SUM, comm.get());
-  EXPECT_NE(code, MPI_SUCCESS);
-  EXPECT_EQ(handled, code);
-  std::array<char, MPI_MAX_ERROR_STRING> text{};
-  int length = 0;
-  MPI_Error_string(code, text.data(), &length);
-  EXPECT_THAT(text.data(), HasSubstr("rank 0: count: -1 given"));
 }
 
 }  // namespace

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "averager_testing.h"
+#include "mpi/collectives/context.h"
 
 namespace {
 
@@ -57,6 +58,7 @@ TEST(AveragerMemory, ARankThatRunsOutFailsAllRanksAlikeAndTheyGoOn) {
     for (const std::int64_t spare : {0, 300, 3000, 30000, 300000}) {
       mpi::GradientAverager averager(MPI_COMM_WORLD, spec, two_bucket_model());
       Values values = draw_gradient(averager, 0);
+      *mpi::common_to_process<mpi::Scratch>() = {};  // Earlier calls have left memory there.
       common_error(ErrorKind::limit, [&] {
         spare_bytes = spare;
         has_budget = world_rank() == 1;

@@ -130,15 +130,12 @@ TEST_F(Networks, DecideOnEachRankWhetherItSendsFragments) {
   });
 }
 
-/// Sums without a vote, as if the ranks had measured that link, and counts the messages to each
-/// peer.
-std::size_t messages_of_direct_sum(const mpi::Communicator& communicator, const mpi::Link& link,
-                                   bool is_lone) {
+/// Sums without a vote, and counts the messages to each peer.
+std::size_t messages_of_direct_sum(const mpi::Communicator& communicator, bool is_whole) {
   Problem problem(DType::f32, std::uint64_t{70001} * world_size(), {}, 73);
   ExchangeStats stats;
   mpi::Context context(communicator);
-  context.link = link;
-  context.is_lone = is_lone;
+  context.is_whole = is_whole;
   context.is_confirmed = true;
   context.stats = &stats;
   std::vector<unsigned> ranks(world_size());
@@ -155,21 +152,16 @@ std::size_t messages_of_direct_sum(const mpi::Communicator& communicator, const 
   return (interposed().uncoded_sends - before) / (world_size() - 1);
 }
 
-TEST_F(Networks, CarryWholeSharesOfALoneSumIfTheyAreFastAndShort) {
+TEST_F(Networks, CarrySharesWholeOrInFragments) {
   if (world_size() == 1) GTEST_SKIP();
   const FakeInterfaces fake(eth0_and({}));
   const LabeledComm comm(std::to_string(world_rank()));
-  mpi::Communicator communicator(comm.get(), 0);
+  mpi::Communicator communicator(comm.get());
   while (!communicator.is_connected())
     if (!communicator.connect()) std::this_thread::yield();
-  const mpi::Link fast{.byte_s = 3e-10, .trip_s = 1e-5};
-  const mpi::Link slow{.byte_s = 2e-9, .trip_s = 1e-5};
-  const mpi::Link distant{.byte_s = 3e-10, .trip_s = 1e-3};
-  // A share has five fragments, and travels to its owner and back.
-  EXPECT_EQ(messages_of_direct_sum(communicator, fast, true), 2U);
-  EXPECT_EQ(messages_of_direct_sum(communicator, fast, false), 10U);
-  EXPECT_EQ(messages_of_direct_sum(communicator, slow, true), 10U);
-  EXPECT_GE(messages_of_direct_sum(communicator, distant, true), 9U);  // Two ranks gather it.
+  // A share has five fragments, and travels to its owner and back. Two ranks may gather it.
+  EXPECT_EQ(messages_of_direct_sum(communicator, true), 2U);
+  EXPECT_THAT(messages_of_direct_sum(communicator, false), ::testing::AnyOf(9U, 10U));
 }
 
 }  // namespace

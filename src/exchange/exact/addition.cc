@@ -6,6 +6,7 @@
 #include <type_traits>
 
 #include "base/number.h"
+#include "base/per_thread.h"
 #include "base/simd/fetch.h"
 #include "base/simd/simd.h"
 #include "base/simd/unroll.h"
@@ -153,7 +154,8 @@ void add_in_ring_order(const AdditionRule& rule, std::uint64_t first,
                        std::uint8_t* out) {
   const std::uint64_t chunk =
       std::max<std::uint64_t>(gloo_chunk_elements(rule.dtype, rule.bucket_elements, rule.world), 1);
-  thread_local std::vector<const std::uint8_t*> ordered;  // this runs once per 8 KiB
+  struct Ordered : std::vector<const std::uint8_t*> {};
+  Ordered& ordered = per_thread<Ordered>();  // this runs once per 8 KiB
   ordered.resize(rule.world);
   for (std::size_t begin = 0; begin < n;) {
     const std::uint64_t c = (first + begin) / chunk;

@@ -1,5 +1,6 @@
 #include "exchange/exact/handlers.h"
 
+#include "base/per_thread.h"
 #include "exchange/protocol/stats.h"
 
 namespace gradwire::exchange {
@@ -151,7 +152,8 @@ void BucketMemory::decode(const Piece& piece, const Payload& payload,
 // block as they are decoded; only further peers' go through a buffer.
 void BucketMemory::add(const Piece& piece, std::span<const Payload> payloads,
                        const AdditionRule& rule, const Roles& roles) {
-  thread_local Buffer others;
+  struct Others : Buffer {};
+  Buffer& others = per_thread<Others>();
   const std::size_t size = bytes(piece), width = coder_.width();
   others.resize(std::max(others.size(), (payloads.size() - 1) * size));
   std::vector<const std::uint8_t*> starts(rule.world, at(piece)), values(rule.world);

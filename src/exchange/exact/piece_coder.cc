@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/fail.h"
+#include "base/per_thread.h"
 #include "delta/block_delta.h"
 #include "delta/body.h"
 #include "exchange/protocol/stats.h"
@@ -27,10 +28,7 @@ struct Workspace {
   Bytes body, difference;
 };
 
-Workspace& workspace() {
-  thread_local Workspace memory;
-  return memory;
-}
+Workspace& workspace() { return per_thread<Workspace>(); }
 
 std::size_t put_part_head(std::size_t body_bytes, std::uint8_t* out) {
   out[0] = kCodedPart;

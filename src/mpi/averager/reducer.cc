@@ -1,7 +1,6 @@
 #include "mpi/averager/reducer.h"
 
 #include <algorithm>
-#include <random>
 
 #include "mpi/collectives/lossy_allreduce.h"
 #include "training/elements.h"
@@ -14,16 +13,6 @@ void Reducer::connect(const Communicator& communicator) {
     plans_.emplace_back(communicator, static_cast<std::uint32_t>(plans_.size()), sent_dtype(bucket),
                         options.tensors, options);
   }
-  if (!spec_->is_auto() || !CodingChoice::is_open(communicator, layout_->bytes())) return;
-  std::vector<float> values(8192);
-  std::minstd_rand random;  // NOLINT(*-random-generator-seed): any values will do
-  std::normal_distribution<float> normal;
-  for (float& value : values) value = normal(random);
-  const DType dtype =
-      sent_dtype(std::ranges::max(layout_->buckets(), {}, &training::host::Bucket::bytes));
-  Bytes made_up(values.size() * element_size(dtype));
-  training::convert_elements(bytes_of(values), DType::f32, made_up, dtype);
-  choice_.emplace(CodingCost(), /*competes=*/true).sample(communicator, dtype, made_up, 1);
 }
 
 const LossyBucket* Reducer::any_lossy_bucket() const {
@@ -32,13 +21,9 @@ const LossyBucket* Reducer::any_lossy_bucket() const {
   return nullptr;
 }
 
-bool Reducer::codes(const Link& link) const {
-  if (spec_->is_auto()) return choice_ && choice_->codes(link, layout_->bytes());
-  return spec_->is_lossy || spec_->compress.coder != Coder::stored;
-}
-
-Algorithm Reducer::algorithm(const Link& link) const {
-  return plans_.front().algorithm(codes(link));
+Coding Reducer::coding() const {
+  if (spec_->is_auto()) return Coding::if_it_pays;
+  return spec_->is_lossy || spec_->compress.coder != Coder::stored ? Coding::always : Coding::never;
 }
 
 std::size_t Reducer::copied_bytes(std::size_t index) const {
@@ -51,7 +36,7 @@ std::size_t Reducer::copied_bytes(std::size_t index) const {
 std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
                                            std::span<std::uint8_t> buffer,
                                            std::span<const std::uint8_t> is_used,
-                                           const training::host::Weighting& weighting) {
+                                           const training::host::Weighting& weighting, bool codes) {
   if (is_lossy(index)) {
     const std::span<std::uint8_t> values = lossy()->begin_bucket(index, buffer, is_used, weighting);
     return start_lossy(context, lossy()->bucket(index), values, {});
@@ -68,16 +53,13 @@ std::unique_ptr<Collective> Reducer::start(Context& context, std::size_t index,
   std::shared_ptr<Buffer> cast;
   std::span<std::uint8_t> sent = data;
   if (dtype != bucket.dtype) {
-    cast = context.scratch.take(plans_[index].bytes());
+    cast = context.scratch->take(plans_[index].bytes());
     sent = {cast->data(), plans_[index].bytes()};
     training::convert_elements(data, bucket.dtype, sent, dtype);
   }
-  if (choice_ && choice_->wants_sample() && weighting.factor != 0)
-    choice_->sample(*context.communicator, dtype, sent, 1);
   std::unique_ptr<Sequence> mean = plans_[index].start(
       context, Buffers::in_place(sent),
-      codes(context.link) ? std::optional(effective_options(spec_->compress)) : std::nullopt,
-      terms);
+      codes ? std::optional(effective_options(spec_->compress)) : std::nullopt, terms);
   if (cast)
     mean->then(
         [=, to = bucket.dtype, kept = cast] { training::convert_elements(sent, dtype, data, to); });

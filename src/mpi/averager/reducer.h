@@ -5,7 +5,6 @@
 
 #include "mpi/averager/weighting.h"
 #include "mpi/collectives/allreduce_plan.h"
-#include "mpi/collectives/coding_choice.h"
 #include "training/host/method.h"
 
 namespace gradwire::mpi {
@@ -21,12 +20,11 @@ class Reducer {
   /// What the ranks compare of it holds for all. It is null if no bucket is lossy.
   const LossyBucket* any_lossy_bucket() const;
 
-  /// Plans the buckets' all-reduces. Under "auto" it tries the coder on made-up gradients.
+  /// Plans the buckets' all-reduces.
   void connect(const Communicator& communicator);
-  /// It is null unless the spec and the nodes leave open whether a step is coded.
-  CodingChoice* choice() noexcept { return choice_ ? &*choice_ : nullptr; }
-  /// Returns how the next step is exchanged.
-  Algorithm algorithm(const Link& link) const;
+  Coding coding() const;
+  /// Returns how a step is exchanged.
+  Algorithm algorithm(bool codes) const { return plans_.front().algorithm(codes); }
 
   /// Returns how many bytes a bucket's copies take until its collective is destroyed.
   std::size_t copied_bytes(std::size_t index) const;
@@ -35,7 +33,7 @@ class Reducer {
   std::unique_ptr<Collective> start(Context& context, std::size_t index,
                                     std::span<std::uint8_t> buffer,
                                     std::span<const std::uint8_t> is_used,
-                                    const training::host::Weighting& weighting);
+                                    const training::host::Weighting& weighting, bool codes);
   /// Once that is done, this leaves the mean in the buffer. It is multiplied by `factor`, unless it
   /// comes from error feedback.
   void end(std::size_t index, std::span<std::uint8_t> buffer, double factor) const;
@@ -46,13 +44,11 @@ class Reducer {
   /// Returns the dtype in which a bucket travels.
   DType sent_dtype(const training::host::Bucket& bucket) const;
   bool is_lossy(std::size_t index) const { return lossy() != nullptr && lossy()->takes(index); }
-  bool codes(const Link& link) const;
 
   const training::host::TrainingMethod* method_;
   const training::TrainingSpec* spec_;
   const training::host::Layout* layout_;
   std::vector<AllreducePlan> plans_;  ///< These are by bucket.
-  std::optional<CodingChoice> choice_;
 };
 
 }  // namespace gradwire::mpi

@@ -30,7 +30,7 @@ GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
           return nullptr;
         }
       }()),
-      ranks_(comm, method_ ? layout().bytes() : 0),
+      ranks_(comm),
       replicas_(meet()),
       sibling_(ranks_, record_.id),
       reducer_(*method_),
@@ -45,11 +45,6 @@ GradientAverager::State::State(MPI_Comm comm, std::string_view spec,
     reducer_.connect(ranks_.channel().communicator());
     return "";
   });
-  if (CodingChoice* const choice = reducer_.choice()) {
-    Comparison measurement(kAveragerName, [] { return "the link"; }, choice);
-    ranks_.run(measurement);
-    stats_.link_bytes_per_s = 1 / ranks_.channel().state().context.link.byte_s;
-  }
 }
 
 const training::host::Layout& GradientAverager::State::meet() {
@@ -63,10 +58,9 @@ const training::host::Layout& GradientAverager::State::meet() {
 std::shared_ptr<void> GradientAverager::State::own_buffer() {
   if (buffer_) return buffer_;
   const Communicator& communicator = ranks_.channel().communicator();
-  if (const auto& all = communicator.buffers();
-      !all.empty() && all[communicator.local_rank()]->allocate()) {
-    const std::shared_ptr<SharedSegment>& own = all[communicator.local_rank()];
-    return buffer_ = {own, own->bytes().data()};
+  if (communicator.shares_memory()) {
+    if (const auto own = communicator.memory().make_buffer(layout().bytes()))
+      return buffer_ = {own, own->bytes().data()};
   }
   constexpr std::align_val_t kAlignment{64};
   buffer_ = {::operator new(layout().bytes(), kAlignment),

@@ -103,18 +103,16 @@ Step::Status Step::advance() noexcept {
 
 // --- the transaction ---------------------------------------------------------------------------
 
-CodingChoice* Step::inspect() {
-  const std::scoped_lock lock(mutex_);
-  if (failure_) throw Error(*failure_);
-  return reducer_->choice();
-}
-
 Transaction::Proposal Step::propose() {
+  if (const std::scoped_lock lock(mutex_); failure_) throw Error(*failure_);
+  const Coding coding = reducer_->coding();
+  codes_ = coding == Coding::always ||
+           choose(0, layout_->bytes(), false, coding == Coding::if_it_pays) == Way::coded;
   const LossyBucket* const lossy = reducer_->any_lossy_bucket();
   const auto [method, decisions] = lossy != nullptr
                                        ? LossyCall::hash(*lossy, {})
                                        : std::pair<std::uint64_t, std::optional<std::uint64_t>>();
-  counters().algorithm = reducer_->algorithm(context().link);
+  counters().algorithm = reducer_->algorithm(codes_);
   const std::array<std::uint64_t, 3> facts{
       method,
       plan_.samples ? 1U : 0U,
@@ -174,7 +172,7 @@ bool Step::supply() {
           counts_samples_ || started_ > 0
               ? weighting_of(state().attendance, ranks_->rank())
               : training::host::Weighting{.factor = has_samples_ ? 1.0 : 0.0};
-      run(reducer_->start(context(), bucket, buffer_, is_used_here_, weighting), bucket);
+      run(reducer_->start(context(), bucket, buffer_, is_used_here_, weighting, codes_), bucket);
       copied_bytes_ += reducer_->copied_bytes(bucket);
       ++started_;
     }

@@ -55,7 +55,6 @@ class Step final : public Transaction {
 
  private:
   std::string_view name() const override { return "training step"; }
-  CodingChoice* inspect() override;
   Proposal propose() override;
   std::string describe() const override;
   bool supply() override;
@@ -91,6 +90,7 @@ class Step final : public Transaction {
   std::size_t finished_ = 0;
   std::size_t copied_bytes_ = 0;
   bool waits_for_gradients_ = false;
+  bool codes_ = false;
   bool has_checks_ = false;
   Bytes checks_;  ///< These are the leader's, from Replicas::pack.
 };

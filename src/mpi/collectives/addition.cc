@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/buffer.h"
+#include "base/per_thread.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -19,9 +20,11 @@ Addition Addition::of_all(const exchange::AdditionRule& rule, const exchange::To
 
 void Addition::operator()(std::size_t offset, std::span<const std::uint8_t* const> terms,
                           std::size_t bytes, std::span<std::uint8_t* const> outputs) const {
-  thread_local std::vector<const std::uint8_t*> blocks;
-  thread_local std::vector<const std::uint8_t*> of_node;
-  thread_local Buffer node_sums;
+  struct Memory {
+    std::vector<const std::uint8_t*> blocks, of_node;
+    Buffer node_sums;
+  };
+  auto& [blocks, of_node, node_sums] = per_thread<Memory>();
   blocks.resize(nodes != nullptr ? nodes->count() : terms.size());
   if (nodes != nullptr) node_sums.resize(nodes->count() * kAdditionBlock);
   const std::size_t element = width();

@@ -1,5 +1,7 @@
 #include "mpi/collectives/ballot_sum.h"
 
+#include "base/per_thread.h"
+
 namespace gradwire::mpi {
 
 bool BallotSum::fits(const Context& context, std::uint64_t bytes) {
@@ -15,7 +17,8 @@ bool BallotSum::progress() {
   if (is_done_ || !context_->is_confirmed) return false;
   // A rank that has joined casts its ballot before it knows the call, and counts as zeros.
   static constexpr std::array<std::uint8_t, kBallotValueBytes> kZeros{};
-  thread_local std::vector<const std::uint8_t*> terms;
+  struct Terms : std::vector<const std::uint8_t*> {};
+  Terms& terms = per_thread<Terms>();
   const Communicator& communicator = *context_->communicator;
   terms.resize(communicator.world());
   for (unsigned rank = 0; rank < terms.size(); ++rank) {

@@ -8,10 +8,9 @@
 
 namespace gradwire::mpi {
 
-/// The slowest link between the nodes. Both are 0 until it has been measured.
-struct Link {
-  double byte_s = 0;  ///< These are the seconds for a byte, while both directions are busy.
-  double trip_s = 0;  ///< This is the delay in one direction.
+/// All communicators of a process share it.
+struct Scratch : exchange::BufferPool {
+  Scratch() : BufferPool(std::size_t{96} << 20U) {}
 };
 
 /// Sums take turns on one of the queues in SharedLayout, in the order of their tickets.
@@ -53,9 +52,8 @@ struct Context {
   Streams streams;
   Exchanges exchanges{streams, *communicator};
   std::array<SharedTurns, 2> shared;
-  exchange::BufferPool scratch{std::size_t{96} << 20U};
+  std::shared_ptr<Scratch> scratch = common_to_process<Scratch>();
   std::uint64_t failures = 0;
-  Link link;
   /// The caller polls without pause. Otherwise the link must have work until its next poll.
   bool is_awaited = false;
 
@@ -64,8 +62,8 @@ struct Context {
   std::uint64_t signature = 0;
   /// The opening vote has shown that all ranks make the same call.
   bool is_confirmed = false;
-  /// One all-reduce has the links to itself. All ranks agree on this.
-  bool is_lone = false;
+  /// Its one all-reduce sends each share as one message. All ranks agree on this.
+  bool is_whole = false;
   unsigned tags = 0;
   ExchangeStats* stats = nullptr;
 };

@@ -17,32 +17,25 @@ constexpr std::size_t parts_of(std::size_t whole, std::size_t part) {
 
 /// Returns how far a rank sends ahead of what it has added. That must cover the link's latency, but
 /// more would push the sockets' buffers out of the cache.
-std::size_t window_of(const Link& link) {
-  if (link.byte_s == 0) return kLargestWindow;
-  // The probe ends too early to learn the rate of a long link, so it counts as 25 Gbit/s or more.
-  const double bytes = 8 * link.trip_s / std::min(link.byte_s, 3.2e-10);
-  return static_cast<std::size_t>(
-      std::clamp(bytes, 2.0 * kRoundFragments * kFragmentBytes, 1.0 * kLargestWindow));
+std::size_t window_of(const Communicator& communicator) {
+  constexpr double kBytesPerSecond = 25e9;  // A link of 100 Gbit/s carries half of it each way.
+  return static_cast<std::size_t>(std::clamp(kBytesPerSecond * communicator.trip_s(),
+                                             2.0 * kRoundFragments * kFragmentBytes,
+                                             1.0 * kLargestWindow));
 }
 
 /// Two parties save a trip if both add everything, which takes the time of adding a further half.
-bool is_better_gathered(const Link& link, std::size_t bytes) {
+bool is_better_gathered(double trip_s, std::size_t bytes) {
   constexpr double kAddingByteS = 4e-11;
   constexpr double kLeastTripS = 1e-5;
-  return link.byte_s == 0 ||
-         kAddingByteS * static_cast<double>(bytes) < std::max(link.trip_s, kLeastTripS);
-}
-
-/// Fragments keep both directions of a link busy, but each costs a system call and a copy. On a
-/// short link of over 10 Gbit/s that weighs more, until the scratch memory outgrows the cache.
-bool is_better_whole(const Link& link, std::size_t bytes, std::size_t share_bytes) {
-  constexpr double kSlowestByteS = 7.5e-10;
-  constexpr double kLongestTripS = 1e-4;
-  return link.byte_s > 0 && link.byte_s < kSlowestByteS && link.trip_s < kLongestTripS &&
-         share_bytes > 2 * kFragmentBytes && bytes <= kLargestWindow;
+  return kAddingByteS * static_cast<double>(bytes) < std::max(trip_s, kLeastTripS);
 }
 
 }  // namespace
+
+bool DirectAllreduce::may_be_whole(std::size_t bytes, unsigned parties) {
+  return bytes / parties > 2 * kFragmentBytes && bytes <= kLargestWindow;
+}
 
 DirectAllreduce::DirectAllreduce(Context& context, int tags, const Addition& addition,
                                  std::vector<unsigned> parties, Buffers buffers, Route route)
@@ -54,23 +47,22 @@ DirectAllreduce::DirectAllreduce(Context& context, int tags, const Addition& add
                                     parties_.begin())),
       buffers_(buffers),
       gathers_(route == Route::gather_merge ||
-               (route == Route::automatic && parties_.size() == 2 &&
-                is_better_gathered(context.link, buffers.in.size()))),
+               (route == Route::automatic && parties_.size() == 2 && !context.is_whole &&
+                is_better_gathered(context.communicator->trip_s(), buffers.in.size()))),
+      is_whole_(context.is_whole),
       terms_(parties_.size()) {
   const std::size_t bytes = buffers.in.size();
   const std::size_t peers = std::max<std::size_t>(parties_.size() - 1, 1);
   if (bytes == 0) return;
   share_bytes_ =
       gathers_ ? bytes : parts_of(bytes, parties_.size() * kDirectAlignment) * kDirectAlignment;
-  is_whole_ = context.is_lone && route == Route::automatic &&
-              is_better_whole(context.link, bytes, share_bytes_);
   piece_bytes_ = is_whole_
                      ? share_bytes_
                      : std::min(share_bytes_, parts_of(kRoundFragments, peers) * kFragmentBytes);
   rounds_ = parts_of(share_bytes_, piece_bytes_);
-  const std::size_t scratch_bytes = std::min(window_of(context.link), kLargestScratch);
+  const std::size_t scratch_bytes = std::min(window_of(*context.communicator), kLargestScratch);
   depth_ = std::min(rounds_, std::max<std::size_t>(scratch_bytes / (peers * piece_bytes_), 2));
-  scratch_ = context.scratch.take(depth_ * peers * piece_bytes_);
+  scratch_ = context.scratch->take(depth_ * peers * piece_bytes_);
 }
 
 std::pair<std::size_t, std::size_t> DirectAllreduce::piece_of(std::size_t party,
@@ -141,7 +133,8 @@ bool DirectAllreduce::progress() {
     moved = true;
   }
   const std::size_t ahead = sends_.size() * piece_bytes_ * (parties_.size() - 1);
-  const std::size_t window = context_->is_awaited ? window_of(context_->link) : kLargestWindow;
+  const std::size_t window =
+      context_->is_awaited ? window_of(*context_->communicator) : kLargestWindow;
   if (added_ + sends_.size() < rounds_ && (ahead < window || sends_.size() < 2)) {
     send_terms();
     moved = true;

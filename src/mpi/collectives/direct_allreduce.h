@@ -20,6 +20,9 @@ class DirectAllreduce final : public Collective {
   DirectAllreduce(Context& context, int tags, const Addition& addition,
                   std::vector<unsigned> parties, Buffers buffers, Route route);
 
+  /// Tells whether Way::whole differs from fragments, and its scratch memory stays small enough.
+  static bool may_be_whole(std::size_t bytes, unsigned parties);
+
   bool progress() override;
   bool is_done() const override { return added_ == rounds_ && results_.empty(); }
 
@@ -40,7 +43,7 @@ class DirectAllreduce final : public Collective {
   std::size_t own_;  ///< This rank is that one of them.
   Buffers buffers_;
   bool gathers_;
-  bool is_whole_ = false;  ///< Each share travels as one message.
+  bool is_whole_;  ///< Each share travels as one message.
   std::size_t share_bytes_ = 0;
   std::size_t piece_bytes_ = 0;
   std::size_t rounds_ = 0;

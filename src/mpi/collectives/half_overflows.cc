@@ -25,7 +25,7 @@ bool has_nonfinite_half(ByteSpan halves) {
 
 HalfOverflows::Terms HalfOverflows::Terms::copy_of(Context& context, ByteSpan halves,
                                                    double factor) {
-  std::shared_ptr<Buffer> copy = context.scratch.take(halves.size());
+  std::shared_ptr<Buffer> copy = context.scratch->take(halves.size());
   std::ranges::copy(halves, copy->begin());
   return {.values = {copy->data(), halves.size()}, .factor = factor, .copy = copy};
 }

@@ -53,18 +53,27 @@ SharedSum::SharedSum(Context& context, const Addition& addition, const Ownership
       ticket_(turns_->tickets++),
       own_(context.communicator->local_rank()),
       ranks_(static_cast<unsigned>(context.communicator->node().size())),
-      slot_bytes_(std::min(kLargestSlot, sizeof Queue::area / kStagedRounds / ranks_ / 64 * 64)),
+      slot_bytes_(
+          std::min(kLargestSlot, sizeof(Staging::value_type) / kStagedRounds / ranks_ / 64 * 64)),
+      areas_(ranks_),
       shared_(ranks_),
       terms_(ranks_),
       outputs_(ranks_) {}
 
 SharedLayout::Queue& SharedSum::queue_of(unsigned rank) const {
-  return context_->communicator->layout_of(rank).queues[halves_ == Halves::results ? 1 : 0];
+  return context_->communicator->memory().layout_of(rank).queues[halves_ == Halves::results ? 1
+                                                                                            : 0];
 }
 
 std::uint8_t* SharedSum::slot(unsigned rank, std::uint64_t round, unsigned owner) const {
   const std::size_t half = (turns_->rounds + round) % kStagedRounds;
-  return &queue_of(rank).area[(half * ranks_ + owner) * slot_bytes_];
+  return areas_[rank] + (half * ranks_ + owner) * slot_bytes_;
+}
+
+/// A peer must have staged a round.
+void SharedSum::find_area(unsigned rank) {
+  Staging& staging = context_->communicator->memory().staging_at(queue_of(rank).staging);
+  areas_[rank] = staging[halves_ == Halves::results ? 1 : 0].data();
 }
 
 bool SharedSum::have_all(std::atomic<std::uint64_t> Queue::* counter, std::uint64_t rounds) const {
@@ -78,13 +87,14 @@ bool SharedSum::have_all(std::atomic<std::uint64_t> Queue::* counter, std::uint6
 void SharedSum::announce() {
   Queue& queue = queue_of(own_);
   queue.signature = context_->signature;
-  queue.offset = kNotShared;
-  if (const auto& buffers = context_->communicator->buffers(); !buffers.empty()) {
-    const ByteSpan all = buffers[own_]->bytes();
-    const auto address = [](ByteSpan of) { return reinterpret_cast<std::uintptr_t>(of.data()); };
-    const std::uintptr_t offset = address(buffers_.in) - address(all);
-    if (buffers_.is_in_place() && offset < all.size()) queue.offset = offset;
-  }
+  NodeMemory& memory = context_->communicator->memory();
+  queue.staging = memory.take_staging();
+  find_area(own_);
+  if (buffers_.is_in_place()) shared_buffers_ = memory.buffers_for(buffers_.in.data());
+  queue.offset =
+      shared_buffers_.empty()
+          ? kNotShared
+          : static_cast<std::uint64_t>(buffers_.in.data() - shared_buffers_[own_]->bytes().data());
   queue.announced.store(turns_->rounds + 1, std::memory_order_release);
   stage_ = queue.offset == kNotShared ? Stage::staged : Stage::announced;
   for (unsigned owner = 0; owner < ranks_; ++owner)
@@ -101,7 +111,7 @@ bool SharedSum::meet() {
     if (queue.offset == kNotShared) {
       next = Stage::staged;
     } else {
-      shared_[rank] = context_->communicator->buffers()[rank]->bytes().data() + queue.offset;
+      shared_[rank] = shared_buffers_[rank]->bytes().data() + queue.offset;
     }
   }
   stage_ = next;
@@ -151,6 +161,7 @@ void SharedSum::stage() {
 }
 
 void SharedSum::sum() {
+  for (unsigned rank = 0; rank < ranks_ && summed_ == 0; ++rank) find_area(rank);
   const auto work = [&](std::size_t offset, std::size_t at, std::size_t bytes) {
     for (unsigned rank = 0; rank < ranks_; ++rank)
       terms_[rank] = outputs_[rank] = slot(rank, summed_, own_) + at;

@@ -60,6 +60,7 @@ class SharedSum final : public Collective {
   Queue& queue_of(unsigned rank) const;
   std::uint8_t* slot(unsigned rank, std::uint64_t round, unsigned owner) const;
   bool have_all(std::atomic<std::uint64_t> Queue::* counter, std::uint64_t rounds) const;
+  void find_area(unsigned rank);
   void announce();
   bool meet();
   void serve(std::size_t offset, std::size_t bytes);
@@ -80,6 +81,8 @@ class SharedSum final : public Collective {
   unsigned own_, ranks_;
   std::size_t slot_bytes_;
   Stage stage_ = Stage::queued;
+  std::span<const std::shared_ptr<SharedSegment>> shared_buffers_;
+  std::vector<std::uint8_t*> areas_;
   std::vector<std::uint8_t*> shared_;  ///< These are the ranks' values, if all are shared.
   std::size_t worked_bytes_ = 0;
   std::uint64_t rounds_ = 1, staged_ = 0, summed_ = 0, collected_ = 0;

@@ -6,6 +6,8 @@
 #include "base/hash.h"
 #include "exchange/exact/pieces.h"
 #include "exchange/exact/settings.h"
+#include "mpi/collectives/direct_allreduce.h"
+#include "training/host/host_memory.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -65,6 +67,8 @@ void AllreduceCall::check_arguments() const {
     fail(kInvalid, "{}: a null pointer given for {} elements",
          arguments_.recvbuf == nullptr ? "recvbuf" : "sendbuf", count);
   }
+  training::host::check_on_host("sendbuf", arguments_.sendbuf);
+  training::host::check_on_host("recvbuf", arguments_.recvbuf);
   exchange::check_settings(dtype_, 0, 1,
                            {.compress = compress_, .piece_elements = options_->piece_elements});
   if (std::cmp_greater(count, std::uint64_t{1} << 56U))
@@ -114,7 +118,7 @@ CallPlan& AllreduceCall::plan() {
   const std::vector<exchange::Shard> cut = exchange::cut_bucket(
       options_->tensors.empty() ? whole : options_->tensors, 1,
       std::min(options_->split_elements, is_by_node ? kRunElementsByNode : UINT64_MAX));
-  CallPlan made{.signature = signature_, .runs = {}, .choice = {state().last_cost, false}};
+  CallPlan made{.signature = signature_, .runs = {}};
   for (const exchange::Piece& run : cut.front()) {
     std::vector<BucketTensor> tensors;
     tensors.reserve(run.parts.size());
@@ -127,7 +131,23 @@ CallPlan& AllreduceCall::plan() {
   return *(plan_ = &plans.front());
 }
 
-CodingChoice* AllreduceCall::inspect() {
+Way AllreduceCall::way() {
+  if (coding_ == Coding::always) return Way::coded;
+  const Communicator& communicator = *context().communicator;
+  const std::size_t bytes = buffers_.in.size();
+  const bool may_be_whole =
+      options_->route == Route::automatic && communicator.topology().is_flat() &&
+      DirectAllreduce::may_be_whole(bytes, communicator.world()) && plan().runs.size() == 1;
+  const std::array kind{static_cast<int>(dtype_), static_cast<int>(options_->order),
+                        static_cast<int>(options_->route)};
+  return choose(hash64(bytes_of(kind)), bytes, may_be_whole, coding_ == Coding::if_it_pays);
+}
+
+Transaction::Proposal AllreduceCall::propose() {
+  // A refusal would cost a report among all ranks.
+  is_declined_ = arguments_.is_drop_in && (training::host::is_on_device(arguments_.sendbuf) ||
+                                           training::host::is_on_device(arguments_.recvbuf));
+  if (is_declined_) return {.signature = 0};
   check_arguments();
   const Communicator& communicator = *context().communicator;
   communicator.nodes();
@@ -139,20 +159,11 @@ CodingChoice* AllreduceCall::inspect() {
       .out = {static_cast<std::uint8_t*>(arguments_.recvbuf), bytes},
   };
   signature_ = signature();
-  if (coding_ != Coding::if_it_pays || !CodingChoice::is_open(communicator, bytes)) return nullptr;
-  CodingChoice& choice = plan().choice;
-  if (choice.wants_sample()) choice.sample(communicator, dtype_, buffers_.in, compress_.threads);
-  return &choice;
-}
-
-Transaction::Proposal AllreduceCall::propose() {
-  const Communicator& communicator = *context().communicator;
-  const std::size_t bytes = buffers_.in.size();
-  codes_ =
-      coding_ == Coding::always || (plan_ != nullptr && plan_->choice.codes(context().link, bytes));
+  const Way chosen = way();
+  codes_ = chosen == Way::coded;
   const bool is_half_mean = dtype_ == DType::f16 && options_->mean;
   // The ranks must have decided alike, or they would wait for each other in vain.
-  Proposal proposal{.signature = signature_ + (codes_ ? 1 : 0)};
+  Proposal proposal{.signature = signature_ + static_cast<std::uint64_t>(chosen)};
   if (bytes == 0) return proposal;
   if (!codes_ && BallotSum::fits(context(), bytes) &&
       std::cmp_less_equal(arguments_.count, options_->split_elements)) {
@@ -173,7 +184,7 @@ Transaction::Proposal AllreduceCall::propose() {
   const std::vector<AllreducePlan>& runs = plan().runs;
   counters().algorithm = runs.front().algorithm(codes_);
   proposal.closing_words = runs.size() > 1 || runs.front().may_fail(codes_) ? 1 : 0;
-  context().is_lone = runs.size() == 1 && communicator.topology().is_flat();
+  context().is_whole = chosen == Way::whole;
   supply();  // What the first run allocates can still refuse the call.
   return proposal;
 }
@@ -185,6 +196,10 @@ bool AllreduceCall::supply() {
     terms_.reset();
   }
   if (small_ || plan_ == nullptr) return true;
+  // A node would overwrite its input before it knows whether the other nodes take part.
+  if (arguments_.is_drop_in && buffers_.is_in_place() && !context().is_confirmed &&
+      !context().communicator->topology().is_flat())
+    return false;
   for (; started_runs_ < plan_->runs.size() && running_bytes_ < kMostRunningBytes;
        ++started_runs_) {
     AllreducePlan& next = plan_->runs[started_runs_];

@@ -4,7 +4,7 @@
 #include <array>
 #include <bit>
 
-#include "mpi/collectives/coding_choice.h"
+#include "mpi/transport/shared_layout.h"
 
 namespace gradwire::mpi {
 
@@ -30,9 +30,10 @@ struct Ballot {
   std::uint64_t closing_words = 0;
   std::uint64_t leaver = 0;  ///< A rank that makes no further call gives its number plus 1.
   std::uint64_t stays = 0;   ///< All others give 1.
-  // The bits of doubles that are not negative have the order of their values.
-  Link link;
-  CodingCost cost;
+  /// This was the rank's speed in the last transaction, if that had a choice. The fastest has
+  /// waited for no late peer. The bits of doubles that are not negative have the order of their
+  /// values.
+  double bytes_per_s = 0;
 };
 
 using BallotWords = std::array<std::uint64_t, sizeof(Ballot) / sizeof(std::uint64_t)>;

@@ -52,7 +52,8 @@ std::chrono::duration<double> timeout() noexcept {
 }
 
 /// A rank with a core of its own spins, as MPI does: yielding would give any other process a whole
-/// time slice. If ranks outnumber the cores, it yields at once. After a while it sleeps.
+/// time slice. If ranks outnumber the cores, it yields at once. A private channel's rank sleeps
+/// after a while, since a peer that it waits for may compute on its cores.
 template <typename Condition>
 void Channel::wait_until(const Condition& is_met) {
   constexpr unsigned kQuickRounds = 64;
@@ -70,7 +71,7 @@ void Channel::wait_until(const Condition& is_met) {
     const bool has_moved = idle_rounds < kQuickRounds ? poll_quickly() : poll();
     idle_rounds = has_moved ? 0 : idle_rounds + 1;
     if (idle_rounds == kQuickRounds) idle_since = Clock::now();
-    if (idle_rounds > kQuickRounds && Clock::now() - idle_since > kBusyTime) {
+    if (is_private_ && idle_rounds > kQuickRounds && Clock::now() - idle_since > kBusyTime) {
       std::this_thread::sleep_for(std::chrono::microseconds(20));
     } else if (idle_rounds > 0 && yields) {
       std::this_thread::yield();
@@ -80,20 +81,17 @@ void Channel::wait_until(const Condition& is_met) {
 
 // --- its life ----------------------------------------------------------------------------------
 
-Channel::Channel(MPI_Comm comm, std::size_t buffer_bytes, bool is_private)
-    : is_private_(is_private),
-      communicator_(comm, buffer_bytes),
-      farewell_(std::make_unique<Farewell>()) {
+Channel::Channel(MPI_Comm comm, bool is_private)
+    : is_private_(is_private), communicator_(comm), farewell_(std::make_unique<Farewell>()) {
   queue_.reserve(1);
 }
 
-std::shared_ptr<Channel> Channel::connect(MPI_Comm comm, std::size_t buffer_bytes,
-                                          bool is_private) {
+std::shared_ptr<Channel> Channel::connect(MPI_Comm comm, bool is_private) {
   std::shared_ptr<Channel> channel;
   {
     const auto turn = take_turn();
     at_finalize(finalize);
-    channel = std::make_shared<Channel>(comm, buffer_bytes, is_private);
+    channel = std::make_shared<Channel>(comm, is_private);
     const std::scoped_lock lock(channels().mutex);
     channels().open.push_back(channel);
   }
@@ -106,15 +104,24 @@ std::shared_ptr<Channel> Channel::connect(MPI_Comm comm, std::size_t buffer_byte
 
 std::shared_ptr<Channel> Channel::of(MPI_Comm comm) {
   check_usable(comm);
-  if (auto found = attachment_of(comm)) return std::static_pointer_cast<Channel>(std::move(found));
-  std::shared_ptr<Channel> channel = connect(comm, 0, /*is_private=*/false);
+  if (std::shared_ptr<Channel> found = find(comm)) return found;
+  std::shared_ptr<Channel> channel = connect(comm, /*is_private=*/false);
   attach(comm, channel);
   return channel;
 }
 
-std::shared_ptr<Channel> Channel::open(MPI_Comm comm, std::size_t buffer_bytes) {
+std::shared_ptr<Channel> Channel::find(MPI_Comm comm) {
+  return std::static_pointer_cast<Channel>(attachment_of(comm));
+}
+
+std::size_t Channel::count() {
+  const std::scoped_lock lock(channels().mutex);
+  return channels().open.size();
+}
+
+std::shared_ptr<Channel> Channel::open(MPI_Comm comm) {
   check_usable(comm);
-  std::shared_ptr<Channel> channel = connect(comm, buffer_bytes, /*is_private=*/true);
+  std::shared_ptr<Channel> channel = connect(comm, /*is_private=*/true);
   if (channel->broken_) throw Error(*channel->broken_);
   return channel;
 }
@@ -130,9 +137,9 @@ void Channel::leave() noexcept {
   const std::scoped_lock lock(mutex_);
   if (broken_ || !queue_.empty() || farewell_->is_over()) return;
   is_private_ = false;
-  communicator_.drop_buffers();
+  if (communicator_.shares_memory()) communicator_.memory().leave();
   state_->plans.clear();
-  state_->context.scratch = exchange::BufferPool(0);
+  state_->context.scratch.reset();
   state_->context.exchanges.reset();
   queue_.push_back(farewell_.get());
   advance();
@@ -243,6 +250,7 @@ void Channel::count_idle_time() {
   const Clock::time_point now = Clock::now();
   idle_ += std::min<std::chrono::duration<double>>(now - last_poll_, timeout() / 100);
   last_poll_ = now;
+  if (!queue_.empty() && !queue_.front()->has_time_limit()) idle_ = {};
   if (broken_ || (idle_ < timeout() && !roll_call_)) return;
   if (!queue_.empty() && !roll_call_) {
     roll_call_ = now;

@@ -16,12 +16,16 @@ namespace gradwire::mpi {
 class Channel {
  public:
   /// Use the next two.
-  Channel(MPI_Comm comm, std::size_t buffer_bytes, bool is_private);
+  Channel(MPI_Comm comm, bool is_private);
 
   /// Returns the channel of a user's communicator, which its first use makes, collectively.
   static std::shared_ptr<Channel> of(MPI_Comm comm);
+  /// Returns null instead of making one.
+  static std::shared_ptr<Channel> find(MPI_Comm comm);
+  /// Counts those of this process.
+  static std::size_t count();
   /// Collective. Returns a further channel, whose tasks only its own `poll` advances.
-  static std::shared_ptr<Channel> open(MPI_Comm comm, std::size_t buffer_bytes = 0);
+  static std::shared_ptr<Channel> open(MPI_Comm comm);
 
   const Communicator& communicator() const noexcept { return communicator_; }
   /// Between tasks, the holder of a private channel may read it.
@@ -43,7 +47,7 @@ class Channel {
  private:
   using Clock = std::chrono::steady_clock;
 
-  static std::shared_ptr<Channel> connect(MPI_Comm comm, std::size_t buffer_bytes, bool is_private);
+  static std::shared_ptr<Channel> connect(MPI_Comm comm, bool is_private);
   static void finalize() noexcept;
   template <typename Condition>
   void wait_until(const Condition& is_met);

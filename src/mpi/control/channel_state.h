@@ -4,6 +4,7 @@
 #include <list>
 
 #include "mpi/collectives/allreduce_plan.h"
+#include "mpi/collectives/way_choice.h"
 #include "mpi/control/attendance.h"
 #include "mpi/control/ballot.h"
 
@@ -13,7 +14,13 @@ namespace gradwire::mpi {
 struct CallPlan {
   std::uint64_t signature = 0;
   std::vector<AllreducePlan> runs;  ///< They lie one behind the other in the buffer.
-  CodingChoice choice;
+};
+
+/// A transaction that has had a choice.
+struct Timed {
+  WayChoice* choice = nullptr;
+  Way way = Way::fragments;
+  double bytes_per_s = 0;
 };
 
 struct ChannelState {
@@ -29,9 +36,8 @@ struct ChannelState {
   Context context;
   /// All ranks have the same ones, with the last used in front, and drop them after a failure.
   std::list<CallPlan> plans;
-  CodingCost last_cost;  ///< A new plan assumes it.
-  /// This is what the rank has measured itself, once all have done so.
-  std::optional<Link> own_link;
+  std::map<WayChoice::Kind, WayChoice> choices;
+  Timed last;  ///< The next opening vote compares its times.
 
   // These belong to the current transaction.
   std::vector<Running> running;

@@ -11,11 +11,9 @@ namespace gradwire::mpi {
 
 class Comparison : public Transaction {
  public:
-  /// `get_settings` runs at once. What it throws, all ranks throw. With `choice`, which must
-  /// outlive it, the ranks also measure the link and take each other's samples.
-  Comparison(std::string_view name, const std::function<std::string()>& get_settings,
-             CodingChoice* choice = nullptr)
-      : name_(name), choice_(choice) {
+  /// `get_settings` runs at once. What it throws, all ranks throw.
+  Comparison(std::string_view name, const std::function<std::string()>& get_settings)
+      : name_(name) {
     try {
       settings_ = get_settings();
     } catch (...) {
@@ -27,21 +25,17 @@ class Comparison : public Transaction {
 
  protected:
   Proposal propose() override {
+    if (refusal_) throw Error(*refusal_);
     return {.signature = hash64(bytes_of(settings_), hash64(bytes_of(name_)))};
   }
 
  private:
   std::string_view name() const final { return name_; }
-  CodingChoice* inspect() final {
-    if (refusal_) throw Error(*refusal_);
-    return choice_;
-  }
   std::string describe() const final { return settings_ + "\n"; }
 
   std::string name_;
   std::string settings_;
   std::optional<Error> refusal_;
-  CodingChoice* choice_;
 };
 
 }  // namespace gradwire::mpi

@@ -3,6 +3,7 @@
 #include "base/fail.h"
 #include "base/hash.h"
 #include "mpi/collectives/lossy_allreduce.h"
+#include "training/host/host_memory.h"
 
 namespace gradwire::mpi {
 
@@ -33,6 +34,7 @@ Transaction::Proposal LossyCall::propose() {
   const auto bytes = static_cast<std::size_t>(bucket_->bytes());
   if (data_ == nullptr && bytes > 0)
     fail(ErrorKind::invalid_argument, "data: a null pointer given for {} bytes", bytes);
+  training::host::check_on_host("data", data_);
   context().communicator->nodes();
   counters().algorithm = Algorithm::coded;
   run(start_lossy(context(), *bucket_, {data_, bytes}, facts_));

@@ -33,8 +33,7 @@ class Membership::Listener final : public Transaction {
   bool has_activity_ = false;  ///< It counts as progress once.
 };
 
-Membership::Membership(MPI_Comm comm, std::size_t buffer_bytes)
-    : channel_(Channel::open(comm, buffer_bytes)) {
+Membership::Membership(MPI_Comm comm) : channel_(Channel::open(comm)) {
   auto farewell = std::make_unique<Farewell>();
   farewell->attend(Attendance::kFollows, nullptr);
   channel_->set_farewell(std::move(farewell));

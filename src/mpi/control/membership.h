@@ -26,8 +26,8 @@ class Membership {
     Bytes details;
   };
 
-  /// Collective. See Communicator for the buffers.
-  Membership(MPI_Comm comm, std::size_t buffer_bytes);
+  /// Collective.
+  explicit Membership(MPI_Comm comm);
 
   Channel& channel() const noexcept { return *channel_; }
   unsigned rank() const noexcept { return channel_->communicator().rank(); }

@@ -7,6 +7,7 @@
 #include "mpi/collectives/broadcast.h"
 #include "mpi/control/allreduce_call.h"
 #include "mpi/control/comparison.h"
+#include "training/host/host_memory.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -93,6 +94,7 @@ void broadcast_parts(Membership& ranks, std::string_view name, std::span<const F
       const std::span<std::uint8_t> part = parts[i].bytes();
       if (part.data() == nullptr && !part.empty())
         fail(ErrorKind::invalid_argument, "{}: part {} is a null pointer", name, i);
+      training::host::check_on_host(name, part.data());
       lines += formatted("{}: part {} has {} bytes\n", name, i, part.size());
     }
     return lines + "no further part";
@@ -146,6 +148,7 @@ std::vector<Bytes> gather_bytes(Membership& ranks, Bytes own) {
 }
 
 void average_values(Membership& ranks, std::span<double> values, std::uint64_t samples) {
+  training::host::check_on_host("values", values.data());
   const auto weight = static_cast<double>(samples);
   std::vector<double> sums;
   sums.reserve(values.size() + 1);

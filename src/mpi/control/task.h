@@ -38,6 +38,7 @@ class Task {
   virtual std::string awaited() const = 0;
   /// Tells whether only the thread that has last used the channel may advance it.
   virtual bool needs_own_thread() const { return false; }
+  virtual bool has_time_limit() const { return true; }
   /// It is called before the task is over with an error.
   virtual void forget() {}
 

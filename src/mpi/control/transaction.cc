@@ -3,19 +3,29 @@
 #include <algorithm>
 
 #include "base/formatted.h"
-#include "mpi/collectives/link_probe.h"
 #include "mpi/transport/reserve.h"
 
 namespace gradwire::mpi {
 namespace {
 
 constexpr std::uint64_t kFailedBit = 1;
-constexpr std::uint64_t kMeasurementSignature = 0x4b4e494c;  // "LINK"
-/// A waiting rank that expects no message looks for one only in every so many rounds. That also
-/// lets MPI advance the program's own messages while the ranks meet in shared memory.
-constexpr unsigned kRoundsPerLook = 16;
+/// A rank that expects no message looks for one only in every so many rounds, at first. Once its
+/// wait is long, it looks in each, which lets MPI advance the program's own messages.
+constexpr std::uint64_t kRoundsPerLook = 16;
+constexpr std::uint64_t kRoundsOfShortWait = 256;
 
 }  // namespace
+
+Way Transaction::choose(std::uint64_t name, std::uint64_t bytes, bool may_be_whole, bool may_code) {
+  if (!(may_be_whole || may_code) || !WayChoice::is_open(*context().communicator, bytes))
+    return Way::fragments;
+  const WayChoice::Kind kind(name, bytes, may_be_whole, may_code);
+  WayChoice& choice = state_->choices.try_emplace(kind, kind).first->second;
+  timed_ = {.choice = &choice, .way = choice.next()};
+  timed_bytes_ = bytes;
+  stopwatch_.emplace();
+  return timed_.way;
+}
 
 void Transaction::run(std::unique_ptr<Collective> collective, std::size_t id) {
   state_->running.push_back({.collective = collective.get(), .owned = nullptr, .id = id});
@@ -34,25 +44,17 @@ void Transaction::refuse(const Error& error) {
 
 // --- the votes ---------------------------------------------------------------------------------
 
-/// One transaction probes the link, and the ballots of a second carry the results.
-Transaction::Proposal Transaction::propose_measurement() {
-  if (!state_->own_link) run(std::make_unique<LinkProbe>(context(), measured_));
-  return {.signature = kMeasurementSignature};
-}
-
 void Transaction::begin() {
   Context& shared = context();
   shared.is_confirmed = false;
-  shared.is_lone = false;
+  shared.is_whole = false;
   shared.tags = 0;
   shared.stats = &counters();
   phase_ = Phase::opening;
   Proposal proposal;
   std::optional<Error> refusal;
   try {
-    if (!measures_) choice_ = inspect();
-    measures_ = choice_ != nullptr && shared.link.byte_s == 0;
-    proposal = measures_ ? propose_measurement() : propose();
+    proposal = propose();
   } catch (...) {
     refusal = current_error();
   }
@@ -67,8 +69,7 @@ void Transaction::begin() {
       .closing_words = proposal.closing_words,
       .leaver = proposal.leaves ? shared.communicator->rank() + 1 : 0,
       .stays = proposal.leaves ? 0U : 1U,
-      .link = state_->own_link.value_or(Link()),
-      .cost = choice_ != nullptr ? choice_->take_own() : CodingCost(),
+      .bytes_per_s = state_->last.bytes_per_s,
   };
   may_fail_ = proposal.closing_words > 0;
   if (std::exchange(state_->is_briefed, false)) {
@@ -93,7 +94,6 @@ bool Transaction::open(ChannelState& state) {
         formatted("rank {} has finished without making this call, but all ranks must make it",
                   state.opening.leaver - 1));
   }
-  context().link = state.opening.link;
   // The leader sends its briefing even after a failure, because those ranks listen to nothing else.
   const bool leads = slot_ && state.attendance.leader() == context().communicator->rank();
   for (unsigned peer = 0; leads && peer < state.attendance.slots.size(); ++peer) {
@@ -107,6 +107,7 @@ bool Transaction::open(ChannelState& state) {
 
 void Transaction::take_opening() {
   context().is_confirmed = state_->opening.is_confirmed();
+  is_rejected_ = !context().is_confirmed;
   const bool closes = context().is_confirmed && state_->opening.closing_words > 0;
   phase_ = closes ? Phase::opened : Phase::closed;
   if (closes) state_->closing.assign(state_->opening.closing_words, 0);
@@ -150,7 +151,7 @@ bool Transaction::work() {
   Context& shared = context();
   bool moved = may_fail_ && receive();
   if (ending_) return moved;
-  const bool is_complete = measures_ || supply();
+  const bool is_complete = supply();
   if (ending_) return true;
   moved |= std::exchange(has_started_any_, false);
   std::vector<ChannelState::Running>& running = state_->running;
@@ -165,7 +166,7 @@ bool Transaction::work() {
     }
     const std::size_t id = one->id;
     one = running.erase(one);
-    if (!measures_) finish(id);
+    finish(id);
     moved = true;
   }
   if (!is_complete || !running.empty()) return moved;
@@ -209,6 +210,8 @@ std::string Transaction::awaited() const {
 Task::Progress Transaction::settle() {
   Context& shared = context();
   ++shared.number;
+  if (shared.communicator->shares_memory()) shared.communicator->memory().give_staging_back();
+  const Timed last = std::exchange(state_->last, {});
   if (report_) {
     set_error(report_->verdict());
     state_->running.clear();
@@ -216,19 +219,23 @@ Task::Progress Transaction::settle() {
     state_->plans.clear();
     return Progress::over;
   }
-  if (choice_ != nullptr) {
-    choice_->adopt(state_->opening.cost);
-    state_->last_cost = choice_->agreed();
-    if (!measures_) choice_->count_call();
+  if (last.choice != nullptr) last.choice->learn(last.way, 1 / state_->opening.bytes_per_s);
+  if (stopwatch_) {
+    timed_.choice->count_call(timed_.way);
+    timed_.bytes_per_s = static_cast<double>(timed_bytes_) / std::max(stopwatch_->seconds(), 1e-9);
+    state_->last = timed_;
   }
-  if (!measures_) return Progress::over;
-  if (!state_->own_link) state_->own_link = measured_;
-  phase_ = Phase::queued;
-  ending_.reset();
-  return Progress::some;
+  return Progress::over;
 }
 
 Task::Progress Transaction::progress(ChannelState& state) {
+  if (stopwatch_) stopwatch_->enter(state.context.is_awaited);
+  const Progress progress = advance(state);
+  if (stopwatch_) stopwatch_->leave();
+  return progress;
+}
+
+Task::Progress Transaction::advance(ChannelState& state) {
   bool moved = open(state);
   if (is_opened() && !context().is_confirmed && !report_) report();
   try {
@@ -247,9 +254,10 @@ Task::Progress Transaction::progress(ChannelState& state) {
   if (phase_ == Phase::closed && ending_ && !calls_roll_ &&
       (report_ ? report_->is_complete() : context().streams.is_quiet()))
     return settle();
-  if (!moved && !report_ && ++idle_rounds_ % kRoundsPerLook == 0 &&
-      FailureReport::is_due(context()))
-    report();
+  const bool looks = !moved && !report_ &&
+                     (++idle_rounds_ % kRoundsPerLook == 0 || idle_rounds_ > kRoundsOfShortWait);
+  if (looks && FailureReport::is_due(context())) report();
+  if (moved) idle_rounds_ %= kRoundsPerLook;
   return moved ? Progress::some : Progress::none;
 }
 

@@ -7,6 +7,7 @@
 
 #include "mpi/control/channel_state.h"
 #include "mpi/control/failure_report.h"
+#include "mpi/control/stopwatch.h"
 #include "mpi/control/task.h"
 
 namespace gradwire::mpi {
@@ -20,6 +21,8 @@ class Transaction : public Task {
     slot_ = slot;
     briefing_ = std::move(briefing);
   }
+  /// Tells whether it has failed because the ranks' calls differ, or one has refused its own.
+  bool is_rejected() const noexcept { return is_rejected_; }
 
  protected:
   /// What the ranks compare, and what else a call puts into the opening vote.
@@ -32,10 +35,7 @@ class Transaction : public Task {
     bool leaves = false;   ///< This rank makes no further call.
   };
 
-  /// Checks the call. If it may be coded or not, this returns what decides that, and the link is
-  /// measured first unless that has been done. What this and `propose` throw refuses the call.
-  virtual CodingChoice* inspect() { return nullptr; }
-  /// It may already `run` collectives.
+  /// Checks the call, and may already `run` collectives. What it throws refuses the call.
   virtual Proposal propose() = 0;
   /// Returns a line for each thing that the signature covers, and then for the decisions, if any.
   virtual std::string describe() const = 0;
@@ -50,13 +50,16 @@ class Transaction : public Task {
     return {.cause = Ending::Cause::own, .kind = error.kind(), .what = error.what()};
   }
 
+  /// Call it in `propose`. Returns how to send so many bytes, and learns from the time that it
+  /// takes.
+  Way choose(std::uint64_t name, std::uint64_t bytes, bool may_be_whole, bool may_code);
   void run(std::unique_ptr<Collective> collective, std::size_t id = 0);
   /// The collective must last as long as the transaction.
   void run(Collective& collective);
   /// Ends this rank's part with an error that takes precedence over any difference of the calls.
   void refuse(const Error& error);
 
-  /// These hold from `inspect` on. The state's `opening`, `attendance` and `closing` have the
+  /// These hold from `propose` on. The state's `opening`, `attendance` and `closing` have the
   /// votes' results until the channel's next task begins.
   ChannelState& state() const noexcept { return *state_; }
   Context& context() const noexcept { return state_->context; }
@@ -74,7 +77,6 @@ class Transaction : public Task {
   std::string awaited() const final;
 
   void begin();
-  Proposal propose_measurement();
   void take_opening();
   bool work();
   bool receive();
@@ -82,17 +84,19 @@ class Transaction : public Task {
   void end(Ending ending);
   void report();
   Progress settle();
+  Progress advance(ChannelState& state);
 
   ChannelState* state_ = nullptr;
   std::optional<std::uint64_t> slot_;
   std::shared_ptr<Bytes> briefing_;
   Phase phase_ = Phase::queued;
-  CodingChoice* choice_ = nullptr;
-  bool measures_ = false;  ///< This is a preliminary transaction, after which it begins again.
-  Link measured_;
+  Timed timed_;
+  std::uint64_t timed_bytes_ = 0;
+  std::optional<Stopwatch> stopwatch_;
+  bool is_rejected_ = false;
   bool may_fail_ = false;
   bool has_started_any_ = false;
-  unsigned idle_rounds_ = 0;
+  std::uint64_t idle_rounds_ = 0;
   std::optional<Ending> ending_;
   std::optional<FailureReport> report_;
   bool calls_roll_ = false;

@@ -58,7 +58,8 @@ void BallotBox::cast(Rule rule, std::span<const std::uint64_t> words,
     return head_bytes_ + values.size();
   };
   if (communicator_->is_all_shared()) {
-    SharedLayout::Mailbox& own = communicator_->layout_of(rank).mailboxes[++shared_votes_ % 2];
+    SharedLayout::Mailbox& own =
+        communicator_->memory().layout_of(rank).mailboxes[++shared_votes_ % 2];
     own.size = write(own.ballot);
     own.vote.store(shared_votes_, std::memory_order_release);
     collected_ = 0;
@@ -88,7 +89,8 @@ bool BallotBox::collect() {
   const unsigned world = communicator_->world();
   if (carrier_ == Carrier::memory) {
     for (; collected_ < world; ++collected_) {
-      const auto& mailbox = communicator_->layout_of(collected_).mailboxes[shared_votes_ % 2];
+      const auto& mailbox =
+          communicator_->memory().layout_of(collected_).mailboxes[shared_votes_ % 2];
       if (mailbox.vote.load(std::memory_order_acquire) != shared_votes_) return false;
       ballots_[collected_] = std::span(mailbox.ballot).first(mailbox.size);
     }

@@ -107,7 +107,17 @@ std::string name_of(MPI_Datatype datatype) {
 
 int plain_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype, MPI_Op op,
                     MPI_Comm comm) {
-  return MPI_Allreduce(sendbuf, recvbuf, count, datatype, op, comm);
+  const auto turn = take_turn();
+  return PMPI_Allreduce(sendbuf, recvbuf, count, datatype, op, comm);
+}
+
+bool is_true_on_several(bool is_true, MPI_Comm comm) {
+  const auto turn = take_turn();
+  int size = 0;
+  check(MPI_Comm_size(comm, &size), "MPI_Comm_size");
+  int all = is_true && size > 1 ? 1 : 0;
+  check(PMPI_Allreduce(MPI_IN_PLACE, &all, 1, MPI_INT, MPI_MIN, comm), "MPI_Allreduce");
+  return all != 0;
 }
 
 int raise_error(MPI_Comm comm, const Error& error) {

@@ -38,9 +38,12 @@ std::unique_lock<std::recursive_mutex> take_turn();
 std::optional<DType> dtype_of(MPI_Datatype datatype);
 std::string name_of(MPI_Datatype datatype);
 
-/// Calls MPI_Allreduce.
+/// Calls PMPI_Allreduce, since the program may have redirected MPI_Allreduce to this library.
 int plain_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype, MPI_Op op,
                     MPI_Comm comm);
+/// Collective, and waits as MPI does. Tells whether the communicator has several ranks, and this is
+/// true on all.
+bool is_true_on_several(bool is_true, MPI_Comm comm);
 /// Calls the communicator's error handler, with a code that has the error's text, and returns that.
 int raise_error(MPI_Comm comm, const Error& error);
 

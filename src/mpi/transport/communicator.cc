@@ -1,6 +1,7 @@
 #include "mpi/transport/communicator.h"
 
 #include <algorithm>
+#include <bit>
 #include <numeric>
 
 #include "base/formatted.h"
@@ -11,9 +12,8 @@ namespace gradwire::mpi {
 namespace {
 
 /// It is the version of docs/spec/exchange-protocol.md 7.
-constexpr std::uint64_t kProtocol = 8;
-constexpr std::uint64_t kNoLayouts = 1;
-constexpr std::uint64_t kNoBuffers = 2;
+constexpr std::uint64_t kProtocol = 9;
+constexpr unsigned kTimedRounds = 4;
 
 void start_or(void* words, std::size_t bytes, MPI_Comm comm, MPI_Request& request) {
   check(MPI_Iallreduce(MPI_IN_PLACE, words, to_int(bytes / sizeof(std::uint64_t)), MPI_UINT64_T,
@@ -27,8 +27,7 @@ bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept {
   return own.label != peer.label || own.machine != peer.machine || own.host != peer.host;
 }
 
-Communicator::Communicator(MPI_Comm parent, std::size_t buffer_bytes)
-    : buffer_bytes_(buffer_bytes) {
+Communicator::Communicator(MPI_Comm parent) {
   int rank = 0;
   int world = 0;
   check(MPI_Comm_rank(parent, &rank), "MPI_Comm_rank");
@@ -57,33 +56,26 @@ bool Communicator::connect() {
     stage_ = Stage::introducing;
   } else if (stage_ == Stage::introducing) {
     locate();
-    const bool is_any_node_shared = topology_.count() < world_;
-    unmapped_ = kNoLayouts | kNoBuffers;
-    if (is_any_node_shared) {
-      if (layouts_[0] && layouts_[0]->allocate() && map(layouts_, &Introduction::layout))
-        unmapped_ = map(buffers_, &Introduction::buffer) ? 0 : kNoBuffers;
-      start_or(&unmapped_, sizeof unmapped_, probed_, request_);
-    }
+    map();
     stage_ = Stage::mapping;
+  } else if (stage_ == Stage::mapping) {
+    is_unmapped_ != 0 ? memory_.reset() : memory_->close_offer();
+    stage_ = world_ == 1 || is_all_shared() ? Stage::connected : Stage::timing;
   } else {
-    if ((unmapped_ & kNoLayouts) != 0) layouts_.clear();
-    if ((unmapped_ & kNoBuffers) != 0) buffers_.clear();
-    stage_ = Stage::connected;
+    time_trips();
   }
   return true;
 }
 
 /// An all-gather would connect all pairs of ranks, so each leaves the others' entries 0.
 void Communicator::introduce() {
-  layouts_ = {SharedSegment::create(sizeof(SharedLayout))};
-  buffers_ = {buffer_bytes_ > 0 ? SharedSegment::create(buffer_bytes_) : nullptr};
+  memory_ = std::make_unique<NodeMemory>();
   ranks_.resize(world_);
   ranks_[rank_] = {
       .protocol = kProtocol,
       .identity = node_identity(),
       .is_on_one_network = has_one_network() ? 1U : 0U,
-      .layout = layouts_[0] ? layouts_[0]->address() : SharedSegment::Address(),
-      .buffer = buffers_[0] ? buffers_[0]->address() : SharedSegment::Address(),
+      .memory = memory_->offer(),
   };
   for (const unsigned core : cores_of_process())
     ranks_[rank_].cores[core / 64 % 4] |= std::uint64_t{1} << (core % 64);
@@ -117,14 +109,32 @@ void Communicator::locate() {
   is_oversubscribed_ = std::ranges::count_if(ranks_, competes) > std::ssize(cores_of_process());
 }
 
-/// Adds the node's other segments to this rank's own, and tells whether all are there.
-bool Communicator::map(std::vector<std::shared_ptr<SharedSegment>>& segments,
-                       SharedSegment::Address Introduction::* address) const {
-  segments.resize(node().size());
-  std::swap(segments.front(), segments[local_rank()]);
-  for (std::size_t k = 0; k < segments.size(); ++k)
-    if (k != local_rank()) segments[k] = SharedSegment::open(ranks_[node()[k]].*address);
-  return std::ranges::find(segments, nullptr) == segments.end();
+void Communicator::map() {
+  is_unmapped_ = 1;
+  if (topology_.count() == world_) return;
+  std::vector<NodeMemory::Offer> offers;
+  for (const unsigned member : node()) offers.push_back(ranks_[member].memory);
+  is_unmapped_ = memory_->map(offers, local_rank()) ? 0 : 1;
+  start_or(&is_unmapped_, sizeof is_unmapped_, probed_, request_);
+}
+
+/// Each round tells all ranks how long the slowest has taken, in the best round before it.
+void Communicator::time_trips() {
+  const auto now = std::chrono::steady_clock::now();
+  if (timed_rounds_ == kTimedRounds) {
+    stage_ = Stage::connected;
+    return;
+  }
+  if (timed_rounds_++ > 0)
+    round_s_ = std::min(round_s_, std::chrono::duration<double>(now - round_start_).count());
+  round_start_ = now;
+  check(MPI_Iallreduce(MPI_IN_PLACE, &round_s_, 1, MPI_DOUBLE, MPI_MAX, probed_, &request_),
+        "MPI_Iallreduce");
+}
+
+/// A round goes up a tree and down again.
+double Communicator::trip_s() const noexcept {
+  return round_s_ / static_cast<double>(2 * std::bit_width(std::max(topology_.count(), 2U) - 1));
 }
 
 bool Communicator::has_ranks_of(const Communicator& other) const {

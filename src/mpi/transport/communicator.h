@@ -2,14 +2,14 @@
 // those of a node share.
 #pragma once
 
+#include <chrono>
 #include <optional>
 #include <vector>
 
 #include "exchange/protocol/topology.h"
 #include "gradwire/nodes.h"
 #include "mpi/transport/calls.h"
-#include "mpi/transport/shared_layout.h"
-#include "mpi/transport/shared_segment.h"
+#include "mpi/transport/node_memory.h"
 
 namespace gradwire::mpi {
 
@@ -23,8 +23,8 @@ bool is_remote(const NodeIdentity& own, const NodeIdentity& peer) noexcept;
 
 class Communicator {
  public:
-  /// Collective: it begins to connect. Each rank offers its node a buffer of `buffer_bytes`.
-  Communicator(MPI_Comm parent, std::size_t buffer_bytes);
+  /// Collective: it begins to connect.
+  explicit Communicator(MPI_Comm parent);
   /// Frees the duplicates. No message may be on its way.
   ~Communicator();
   Communicator(const Communicator&) = delete;
@@ -63,18 +63,24 @@ class Communicator {
   bool is_oversubscribed() const noexcept { return is_oversubscribed_; }
 
   /// Tells whether the ranks of every node have mapped each other's memory.
-  bool shares_memory() const noexcept { return !layouts_.empty(); }
+  bool shares_memory() const noexcept { return memory_ != nullptr; }
   /// The same, if all are on one node.
   bool is_all_shared() const noexcept { return shares_memory() && topology_.count() == 1; }
-  SharedLayout& layout_of(unsigned local_rank) const noexcept {
-    return *reinterpret_cast<SharedLayout*>(layouts_[local_rank]->bytes().data());
-  }
-  /// These are by local rank. There are none unless all ranks could map them.
-  const std::vector<std::shared_ptr<SharedSegment>>& buffers() const noexcept { return buffers_; }
-  void drop_buffers() noexcept { buffers_.clear(); }
+  /// It exists if they share memory.
+  NodeMemory& memory() const noexcept { return *memory_; }
+
+  /// Returns about how long a message takes in one direction, unless all share memory.
+  double trip_s() const noexcept;
 
  private:
-  enum class Stage : std::uint8_t { first_copy, second_copy, introducing, mapping, connected };
+  enum class Stage : std::uint8_t {
+    first_copy,
+    second_copy,
+    introducing,
+    mapping,
+    timing,
+    connected
+  };
 
   /// What each rank tells all others.
   struct Introduction {
@@ -82,13 +88,13 @@ class Communicator {
     NodeIdentity identity;
     std::uint64_t is_on_one_network = 0;
     std::array<std::uint64_t, 4> cores{};  ///< It may run on these, by their numbers modulo 256.
-    SharedSegment::Address layout, buffer;
+    NodeMemory::Offer memory;
   };
 
   void introduce();
   void locate();
-  bool map(std::vector<std::shared_ptr<SharedSegment>>& segments,
-           SharedSegment::Address Introduction::* address) const;
+  void map();
+  void time_trips();
 
   MPI_Comm probed_ = MPI_COMM_NULL;
   MPI_Comm posted_ = MPI_COMM_NULL;
@@ -96,14 +102,16 @@ class Communicator {
   Stage stage_ = Stage::first_copy;
   unsigned rank_ = 0;
   unsigned world_ = 1;
-  std::size_t buffer_bytes_;
   std::vector<Introduction> ranks_;
   std::vector<std::uint32_t> nodes_;
   std::optional<Error> nodes_error_;
   exchange::Topology topology_{{}, 1};
-  std::vector<std::shared_ptr<SharedSegment>> layouts_, buffers_;
+  std::unique_ptr<NodeMemory> memory_;
   std::atomic<bool> is_oversubscribed_ = true;
-  std::uint64_t unmapped_ = 0;  ///< Its two bits stand for those, on any rank.
+  std::uint64_t is_unmapped_ = 0;  ///< This holds for any rank.
+  unsigned timed_rounds_ = 0;
+  std::chrono::steady_clock::time_point round_start_;
+  double round_s_ = 1;
 };
 
 }  // namespace gradwire::mpi

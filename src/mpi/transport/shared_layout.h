@@ -1,5 +1,5 @@
-// The segment through which a rank talks to the others on its node. Only its owner writes to it,
-// except that the others put their results into its area.
+// The segments through which a rank talks to the others on its node. Only their owner writes to
+// them, except that the others put their results into its Staging.
 //
 // A counter is stored with release order after the data that it announces, and loaded with acquire
 // order before that data. Each has cache lines of its own.
@@ -8,6 +8,8 @@
 #include <array>
 #include <atomic>
 #include <cstdint>
+
+#include "mpi/transport/shared_segment.h"
 
 namespace gradwire::mpi {
 
@@ -18,6 +20,9 @@ inline constexpr std::size_t kBallotValueBytes = std::size_t{32} << 10U;
 inline constexpr std::size_t kBallotBytes = kBallotValueBytes + kCacheLine;
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free, "processes cannot share a lock");
+
+/// Values pass through it. It has an area for each of SharedLayout's queues.
+using Staging = std::array<std::array<std::uint8_t, std::size_t{1} << 20U>, 2>;
 
 struct SharedLayout {
   struct alignas(kCacheLine) Mailbox {
@@ -32,15 +37,17 @@ struct SharedLayout {
     alignas(kCacheLine) std::atomic<std::uint64_t> announced;
     std::uint64_t signature;
     std::uint64_t offset;  ///< of its values in the rank's shared buffer, if they lie there
-    alignas(kCacheLine) std::atomic<std::uint64_t> staged;  ///< These two count rounds.
+    alignas(kCacheLine) std::atomic<std::uint64_t> staged;  ///< It and `summed` count rounds.
+    SharedSegment::Address staging;  ///< The rounds that have been staged lie there.
     alignas(kCacheLine) std::atomic<std::uint64_t> summed;
-    alignas(kCacheLine) std::array<std::uint8_t, std::size_t{1} << 20U> area;
   };
 
   /// A rank may cast the next vote while others still read the last one.
   std::array<Mailbox, 2> mailboxes;
   /// The first serves sums, and the second hands out results that have come from other nodes.
   std::array<Queue, 2> queues;
+  alignas(kCacheLine) std::atomic<bool> has_buffer;
+  SharedSegment::Address buffer;
 };
 
 }  // namespace gradwire::mpi

@@ -41,6 +41,8 @@ class SharedSegment {
   /// Allocates the pages of this process's own segment, and tells whether there is memory for them.
   /// Without that, touching one could raise SIGBUS.
   bool allocate() const;
+  /// Gives its descriptor back. No further process can map it then.
+  void close_file() noexcept { file_ = OpenFile(); }
 
  private:
   Address address_;

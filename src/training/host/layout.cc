@@ -6,6 +6,7 @@
 
 #include "base/fail.h"
 #include "exchange/exact/settings.h"
+#include "training/host/host_memory.h"
 
 namespace gradwire::training::host {
 namespace {
@@ -86,6 +87,7 @@ void Layout::check_buffer(const char* name, std::span<const std::uint8_t> buffer
     fail(ErrorKind::invalid_argument, "{}: {} bytes given, but the parameters have {}", name, given,
          bytes_);
   }
+  check_on_host(name, buffer.data());
 }
 
 std::string Layout::describe() const {
