@@ -43,7 +43,7 @@ class Kernels:
 
     def __init__(self, shapes: Shapes, gradient: torch.Tensor) -> None:
         self._stream = torch.cuda.current_stream().cuda_stream
-        memory = _core.DeviceMemory(_core.open_gpu(0, self._stream), self._stream, 8)
+        memory = _core.DeviceMemory(_core.open_gpu(0, self._stream), self._stream, 8, self._stream)
         self._state, self._buckets = _core.LossyState(SPEC, 0, PARTIES), []
         self._workspace = torch.zeros(0, dtype=torch.uint8, device="cuda")
         address = gradient.data_ptr()

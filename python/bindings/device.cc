@@ -104,11 +104,15 @@ void bind_sparse_bucket(nb::module_& module) {
   module.attr("RESERVE_BYTES") = device::sparse::kReserveBytes;
   module.def("why_not_on_device", &device::sparse::why_not_on_device);
   nb::class_<SharedMemory>(module, "DeviceMemory")
-      .def("__init__", [](SharedMemory* self, device::Device& gpu, device::Address stream,
-                          std::size_t reserve_bytes) {
-        new (self)
-            SharedMemory{std::make_shared<Memory>(gpu, device::pointer_to(stream), reserve_bytes)};
-      });
+      .def("__init__",
+           [](SharedMemory* self, device::Device& gpu, device::Address stream,
+              std::size_t reserve_bytes, device::Address apart) {
+             new (self) SharedMemory{std::make_shared<Memory>(
+                 gpu, device::pointer_to(stream), reserve_bytes, device::pointer_to(apart))};
+           })
+      .def(
+          "swap_streams", [](const SharedMemory& self) { self.memory->swap_streams(); },
+          nb::call_guard<nb::gil_scoped_release>());
   nb::class_<Bucket, device::Schedule>(module, "SparseBucket")
       .def("__init__",
            [](Bucket* self, const SharedMemory& shared) { new (self) Bucket(shared.memory); })

@@ -34,8 +34,9 @@ class DeviceMemory {
   virtual Address allocate(std::size_t count) = 0;
   virtual void free(Address floats) noexcept = 0;
   virtual void blend(const Blend& blend) = 0;
-  // These wait for the device.
-  virtual void upload(Address to, std::span<const float> values) = 0;
+  // These may wait for the device.
+  /// Allocates an array with these values, or with zeros if there are none.
+  virtual Address create(std::size_t count, std::span<const float> values) = 0;
   virtual void download(std::span<float> values, Address from) = 0;
   virtual double squared_norm(Address floats, std::size_t count) = 0;
 };

@@ -51,8 +51,8 @@ void StateArray::assign(const std::shared_ptr<DeviceMemory>& memory, Address fro
 StateArray::Address StateArray::place_on(const std::shared_ptr<DeviceMemory>& memory,
                                          std::size_t count) {
   if (!placed_) {
-    allocate(memory, count);
-    host_.empty() ? blend({}) : memory->upload(placed_->address, host_.values());
+    const Address address = memory->create(count, host_.values());
+    placed_.reset(new Placed{.memory = memory, .address = address, .count = count});
   }
   if (!host_.empty()) host_ = {};
   return placed_->address;

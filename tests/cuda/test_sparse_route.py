@@ -12,6 +12,7 @@ from cuda_ranks import ON_REAL_GPU, bits, join, run
 from gradwire import _core
 from gradwire.torch import Rule, attach, merge_states
 from gradwire.torch._lossy import local_group
+from gradwire.torch._session.checkpoint import stand_in_state
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -251,3 +252,24 @@ def resume_slices(rank, world):
 
 def test_the_device_joins_the_slices_of_the_hosts_checkpoint():
     assert run(resume_slices, 4) == [("device", True)] * 4
+
+
+def resume_slices_without_all_states(rank, world, loaded):
+    """Both routes keep the residuals that have been loaded."""
+    device, spec = join(2), "topk(keep=0.002,min_count=0)"
+    with mock.patch.object(local_group, "_LEAST_SLICED", 1000):
+        saved, _ = train(device, spec, "host", range(3))
+        states = [None] * world
+        dist.all_gather_object(states, saved[2])
+        if loaded == "of rank 0":
+            saved[2] = states[0]
+        elif rank == 3:
+            saved[2] = stand_in_state(dict(enumerate(states[:3])))
+        on_host, _ = train(device, spec, "host", range(3, 6), saved)
+        resumed, route = train(device, spec, None, range(3, 6), saved)
+    return route, bits(resumed[0].values()) == bits(on_host[0].values())
+
+
+@pytest.mark.parametrize("loaded", ["of rank 0", "all but one"])
+def test_slices_are_joined_although_some_ranks_lack_their_states(loaded):
+    assert run(resume_slices_without_all_states, 4, loaded) == [("device", True)] * 4

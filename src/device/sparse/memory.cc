@@ -64,10 +64,20 @@ void Memory::on(Stream stream, const std::function<void()>& work) {
   flush();
 }
 
-void Memory::upload(Address to, std::span<const float> values) {
+void Memory::swap_streams() {
   const std::scoped_lock lock(mutex_);
-  device_->copy(to, address_of(values.data()), values.size_bytes(), stream_);
-  device_->wait(stream_);
+  flush();
+  if (apart_) std::swap(stream_, *apart_);
+}
+
+Address Memory::create(std::size_t count, std::span<const float> values) {
+  const std::scoped_lock lock(mutex_);
+  const Stream stream = apart_.value_or(stream_);
+  const Address floats = device_->allocate(count * sizeof(float), stream);
+  values.empty() ? device_->clear(floats, count * sizeof(float), stream)
+                 : device_->copy(floats, address_of(values.data()), values.size_bytes(), stream);
+  if (apart_ || !values.empty()) device_->wait(stream);
+  return floats;
 }
 
 void Memory::download(std::span<float> values, Address from) {

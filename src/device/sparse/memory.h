@@ -15,14 +15,15 @@ inline constexpr std::size_t kReserveBytes = std::size_t{24} << 20U;
 /// A loop changes many small arrays in each step, so blends wait until one launch can take all.
 class Memory final : public feedback::DeviceMemory {
  public:
-  /// The stream must outlive it.
-  Memory(Device& device, Stream stream, std::size_t reserve_bytes = kReserveBytes)
-      : device_(&device), stream_(stream), reserve_(device, reserve_bytes, stream) {}
+  /// The streams must outlive it. No transfer may block `apart`, on which arrays are created.
+  Memory(Device& device, Stream stream, std::size_t reserve_bytes = kReserveBytes,
+         std::optional<Stream> apart = {})
+      : device_(&device), stream_(stream), apart_(apart), reserve_(device, reserve_bytes, stream) {}
 
   Address allocate(std::size_t count) override;
   void free(Address floats) noexcept override;
   void blend(const Blend& blend) override;
-  void upload(Address to, std::span<const float> values) override;
+  Address create(std::size_t count, std::span<const float> values) override;
   void download(std::span<float> values, Address from) override;
   double squared_norm(Address floats, std::size_t count) override;
   /// It takes the results of `row_of`, and waits.
@@ -34,6 +35,9 @@ class Memory final : public feedback::DeviceMemory {
   void flush();
   /// Runs work on another stream, for arrays that nothing is queued for on the usual one.
   void on(Stream stream, const std::function<void()>& work);
+  /// Changes to the stream `apart`, or back. Arrays can then be read although the usual one waits
+  /// for a peer that will not come.
+  void swap_streams();
 
   /// The buckets of a pass share the reserve. It is empty again once all have left it.
   Reserve enter_reserve();
@@ -42,6 +46,7 @@ class Memory final : public feedback::DeviceMemory {
  private:
   Device* device_;
   Stream stream_;
+  std::optional<Stream> apart_;
   std::recursive_mutex mutex_;
   BlendLaunch waiting_{};
   u32 waiting_runs_ = 0;

@@ -299,8 +299,12 @@ class BackwardPass:
         """With ``gradient_as_bucket_view`` the loop sees even the means that DDP drops."""
         carried, own = self._lossy.watch.carried, self._means.tensors.own_elements(layout)
         for name, part in self._means.tensors.parts(layout, buffer).items():
-            if name in unused:
-                part.copy_(carried[name].values[own[name]]) if name in carried else part.zero_()
+            if name in unused and name in carried:
+                part.copy_(carried[name].values[own[name]])
+                if part.is_cuda:  # They are freed next, and belong to the backward pass's stream.
+                    carried[name].values.record_stream(torch.cuda.current_stream(part.device))
+            elif name in unused:
+                part.zero_()
 
 
 def mark_overflow(gradients: Iterable[torch.Tensor | None]) -> None:

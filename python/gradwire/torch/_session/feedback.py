@@ -113,7 +113,9 @@ class Feedback:
         assert self._supervisor is not None
         holders, saved = locate(context.lossy, state, self._supervisor.peers.nodes)
         is_own = has_inherited_slots(state, context.rank, context.world) and not is_stand_in(state)
-        if not move_residuals(holders, saved if is_own else {}, context.group.parent) and is_own:
+        sources, needs_all = saved if is_own else {}, not _joins_slices(context.lossy, state)
+        has_moved = move_residuals(holders, sources, context.group.parent, needs_all=needs_all)
+        if is_own and not has_moved:
             _logger.warning(
                 "the nodes have changed and some ranks have not loaded their own states, so all "
                 "residuals start at zero. To keep them, save and load the state on all ranks"
@@ -151,13 +153,12 @@ class Feedback:
         may_move = is_stand_in(state) or has_inherited_slots(
             state, 0 if is_alone else rank, context.world
         )
-        has_to_join_slices = lossy.means.wants_device and "slices" in loop_of(state)
         moves = may_move and needs_resharding(
             state,
             nodes,
             by_node,
             is_collective=is_collective,
-            always=has_to_join_slices and not is_alone and not is_stand_in(state),
+            always=_joins_slices(lossy, state),
         )
         if moves and is_collective:
             reshard(*locate(lossy, state, nodes), context.group.parent)
@@ -203,6 +204,11 @@ class Feedback:
         context.options = options
         lossy.start_anew(options)
         context.tuner = Tuner(options, context.rank, context.world, lossy.means.state)
+
+
+def _joins_slices(lossy: LossyReducer, state: dict[str, Any]) -> bool:
+    """The kernels take whole tensors. Any rank's state gives the same answer."""
+    return lossy.means.wants_device and "slices" in loop_of(state)
 
 
 def _new_state(

@@ -91,11 +91,15 @@ def reshard(
 
 
 def move_residuals(
-    holders: Sequence[Holder], saved: dict[int, dict[str, Any]], group: dist.ProcessGroup
+    holders: Sequence[Holder],
+    saved: dict[int, dict[str, Any]],
+    group: dist.ProcessGroup,
+    *,
+    needs_all: bool,
 ) -> bool:
     """Do the part of ``reshard`` that remains once each rank has called ``restart`` by itself.
 
-    Returns False, and changes nothing, unless every saved state has reached one rank.
+    needs_all: return False, and change nothing, unless every saved state has reached one rank.
     """
     arrays: _Arrays = {}
     rank = dist.get_rank(group)
@@ -103,7 +107,8 @@ def move_residuals(
     try:
         _check_ranks(inventories)
     except ArgumentError:
-        return False
+        if needs_all:
+            return False
     _check_shapes(inventories)
     _move(holders, inventories, arrays, group)
     return True

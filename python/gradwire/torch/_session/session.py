@@ -547,7 +547,9 @@ class Session:
         """Return statistics, the choice of "auto" and this rank's error feedback, all locally."""
         stats = saved_stats(self.counters)
         head = {"version": 1, "spec": self.options.spec.text, "order": self.options.order}
-        lossy = self.feedback.save(stats, has_slots=has_slots)
+        route = self._connected and self._connected.device
+        with route.reading_state() if isinstance(route, SparseRoute) else contextlib.nullcontext():
+            lossy = self.feedback.save(stats, has_slots=has_slots)
         return head | self.save_choice() | {"stats": stats} | lossy
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

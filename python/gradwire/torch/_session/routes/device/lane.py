@@ -30,7 +30,7 @@ class Lane:
         self._others: list[int] = []
         # Its kernels are short, and the link is idle while they wait behind the backward pass.
         self.stream = torch.cuda.Stream(device, priority=-1)
-        self._apart = torch.cuda.Stream(device)
+        self.apart = torch.cuda.Stream(device)
         self._workspace: torch.Tensor | None = None
         self._queued = torch.cuda.Event()  # It follows the last transfer
         self._aborting, self._is_aborted = threading.Lock(), False
@@ -65,9 +65,9 @@ class Lane:
 
     def run_apart(self, exchange: _core.DeviceSchedule) -> None:
         """Make a whole attempt through the host, which no collective of the user's group delays."""
-        with _compat.on_stream(self._apart):
+        with _compat.on_stream(self.apart):
             self._run(exchange, self._new_workspace(exchange), self._over_host)
-        _compat.sleeping_event(self._apart).synchronize()
+        _compat.sleeping_event(self.apart).synchronize()
 
     def is_any(self, flag: bool) -> bool:
         """Combine a flag over the lane, on the host."""
@@ -81,16 +81,19 @@ class Lane:
         They block the user's group anyway. Its later collectives now fail instead of hanging.
         """
         with self._aborting, contextlib.suppress(RuntimeError, TimeoutError):
-            deadline = time.monotonic() + _PATIENCE_S
-            while not self._is_aborted and not self._queued.query():
-                if time.monotonic() > deadline:
-                    self._is_aborted = True
-                    # It may not return before the node's group has been aborted too.
-                    within(
-                        _PATIENCE_S,
-                        partial(_compat.abort_backend, self._peers.parent, self._device),
-                    )
-                time.sleep(0.01)
+            if not self._is_aborted and self.is_stuck():
+                self._is_aborted = True
+                # It may not return before the node's group has been aborted too.
+                within(
+                    _PATIENCE_S, partial(_compat.abort_backend, self._peers.parent, self._device)
+                )
+
+    def is_stuck(self) -> bool:
+        """Wait a while for the last transfer, and tell whether that was in vain."""
+        deadline = time.monotonic() + _PATIENCE_S
+        while not self._queued.query() and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return not self._queued.query()
 
     def close(self) -> None:
         self._workspace = None

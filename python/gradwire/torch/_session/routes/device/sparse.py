@@ -26,9 +26,8 @@ from gradwire.torch._session.transfer import Operands, Scale, Transfer
 
 class SparseRoute(DeviceRoute):
     def connect(self) -> None:
-        self._memory = _core.DeviceMemory(
-            self._gpu, self.lane.stream.cuda_stream, _core.RESERVE_BYTES
-        )
+        stream, apart = self.lane.stream.cuda_stream, self.lane.apart.cuda_stream
+        self._memory = _core.DeviceMemory(self._gpu, stream, _core.RESERVE_BYTES, apart)
         self._buckets: dict[Layout, _core.SparseBucket] = defaultdict(
             partial(_core.SparseBucket, self._memory)
         )
@@ -108,6 +107,16 @@ class SparseRoute(DeviceRoute):
         with torch.inference_mode(), _compat.on_stream(self._gathers):
             yield
         transfer.written_by(self._gathers)
+
+    @contextlib.contextmanager
+    def reading_state(self) -> Iterator[None]:
+        """After an exception in a backward pass, its last transfers may wait for ever."""
+        with contextlib.ExitStack() as stack:
+            if _compat.backward_pass_id() is None and self.lane.is_stuck():
+                self._memory.swap_streams()
+                stack.callback(self._memory.swap_streams)
+                stack.callback(self.lane.apart.synchronize)
+            yield
 
     def forget(self, layout: Layout) -> None:
         self._buckets.pop(layout, None)
