@@ -106,7 +106,7 @@ FOR_BINDINGS |= {f"device/{name}.h" for name in ("exchange", "planner", "sparse/
 #: Likewise for the command and the bindings.
 FOR_TOOLS = {"api/gennorm_study.h", "base/environment.h", "base/threads/cores.h"}
 FOR_TOOLS |= {"base/mapping.h"}
-FOR_TOOLS |= {"store/run_folder.h"}
+FOR_TOOLS |= {"store/run_reader.h"}
 FOR_BINDINGS |= {f"training/{path.name}" for path in (ROOT / "src/training").glob("*.h")}
 CXX = {".h", ".cc", ".c"}
 INCLUDE = re.compile(r'^[ \t]*#[ \t]*include[ \t]*(["<])([^">]+)[">]', re.MULTILINE)

@@ -121,9 +121,8 @@ void add_study(const GennormStudy& study, OrderedJson& json) {
   }
 }
 
-OrderedJson compare_file(const InputFile& file, const RawLayout& raw,
+OrderedJson compare_file(const InputFile& file, const InputBytes& input, const RawLayout& raw,
                          const DecompressOptions& options) {
-  const InputBytes input(file.path);
   std::map<DType, CodecSizes> by_dtype;
   GennormStudy study;
   std::vector<std::string> not_finite;
@@ -211,16 +210,14 @@ std::string comparison_text(const OrderedJson& files) {
 }  // namespace
 
 int run_bench_compare(const BenchFlags& flags) {
-  int code = kExitOk;
-  const InputSet inputs = find_inputs(open_checkpoints(flags.files, CheckpointUse::show, code),
-                                      Select::tensor_files_and_archives);
+  const InputSet inputs = find_inputs(flags.files, Select::tensor_files_and_archives);
   const RawLayout raw = raw_layout(flags.raw, inputs);
   const DecompressOptions options =
       decompress_options({.threads = flags.codec.threads, .max_output = flags.max_output});
   OrderedJson files = OrderedJson::array();
-  const int files_code = for_each_file(
-      inputs, [&](const InputFile& file) { files.push_back(compare_file(file, raw, options)); });
-  if (code == kExitOk) code = files_code;
+  const int code = for_each_archive(inputs, [&](const InputFile& file, const InputBytes& input) {
+    files.push_back(compare_file(file, input, raw, options));
+  });
   if (files.empty()) return code;
   if (flags.as_json) {
     const OrderedJson json = {{"version", GRADWIRE_VERSION}, {"files", files}};

@@ -34,7 +34,7 @@ class Decompression {
   }
 
   void decompress_file(const InputFile& file, Outputs& outputs) {
-    const InputBytes input(file.path);
+    const InputBytes input = open_input(file);
     const std::vector<ByteSpan> frames = split_frames(input.bytes());
     if (frames.size() > 1) return decompress_sequence(file, input, frames, outputs);
     const FrameFile frame(input.bytes(), options_);
@@ -130,12 +130,18 @@ class Decompression {
 }  // namespace
 
 int run_decompress(const DecompressFlags& flags) {
-  int code = kExitOk;
-  const std::vector<std::string> files = open_checkpoints(flags.files, CheckpointUse::model, code);
-  if (code != kExitOk) return code;
-  if (files != flags.files && flags.output.remove)
-    fail(ErrorKind::invalid_argument, "--rm would leave a checkpoint without its weights");
+  // One output file can take only the weights of a checkpoint's folder.
+  std::vector<std::string> files = flags.files;
+  if (files.size() == 1 && !flags.output.output.empty() && !names_folder(flags.output.output) &&
+      std::filesystem::is_directory(files[0]) && !runs::list_generations(files[0]).empty())
+    files[0] = find_trained_model(files[0]).value_or(files[0]);
   InputSet inputs = Outputs::find_remaining(files, flags.output, Outputs::Kind::restored);
+  for (InputFile& file : inputs.files) {
+    if (files != flags.files) file.is_checkpoint = true, file.stamp.reset();
+    if (!file.is_checkpoint || !flags.output.remove) continue;
+    fail(ErrorKind::invalid_argument,
+         fmt::format("--rm would leave a checkpoint without {}", file.path));
+  }
   Decompression decompression(flags, inputs);
   if (!drop_incomplete_folders(inputs)) return inputs.exit_code;
   Outputs outputs(flags.output, inputs, {.kind = OutputKind::restored});

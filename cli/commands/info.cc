@@ -219,12 +219,17 @@ int run_info(const InfoFlags& flags) {
     });
     if (store_code == kExitOk) store_code = code;
   }
-  const InputSet inputs =
-      find_inputs(open_checkpoints(paths, CheckpointUse::show, store_code), Select::archives);
+  const InputSet inputs = find_inputs(paths, Select::archives);
   const RawLayout raw = raw_layout(flags.raw, inputs);
   OrderedJson files = OrderedJson::array();
-  const int code = for_each_file(inputs, [&](const InputFile& file) {
-    const InputBytes input(file.path);
+  OrderedJson checkpoints = OrderedJson::array();
+  const auto show_step = [&](const runs::Checkpoint& own) {
+    const std::string folder = own.files.folder;
+    checkpoints.push_back({{"folder", folder}, {"step", own.index.step}});
+    if (!flags.as_json)
+      print(fmt::format("{}: checkpoint of step {}\n", printable(folder), own.index.step));
+  };
+  const auto show = [&](const InputFile& file, const InputBytes& input) {
     for (const ByteSpan bytes : split_frames(input.bytes())) {
       const FileReport report =
           report_file(file, input, bytes, options, raw, !flags.headers_only, inputs.is_one_file);
@@ -234,10 +239,12 @@ int run_info(const InfoFlags& flags) {
         print(text_of(report));
       }
     }
-  });
+  };
+  const int code = for_each_archive(inputs, show, show_step);
   if (flags.as_json) {
     OrderedJson json = {{"files", files}};
     if (!stores.empty()) json["stores"] = stores;
+    if (!checkpoints.empty()) json["checkpoints"] = checkpoints;
     print(printable_json(json.dump(kIndent, ' ', false, OrderedJson::error_handler_t::replace)) +
           "\n");
   }

@@ -72,14 +72,14 @@ int run_verify(const VerifyFlags& flags) {
     const int code = verify_folder(path, options, flags.quiet);
     if (store_code == kExitOk) store_code = code;
   }
-  const InputSet inputs =
-      find_inputs(open_checkpoints(files, CheckpointUse::verify, store_code), Select::archives);
+  const InputSet inputs = find_inputs(files, Select::archives);
   if (const int code = check_shards(inputs); store_code == kExitOk) store_code = code;
-  const int code = for_each_file(inputs, [&](const InputFile& file) {
-    const InputBytes input(file.path);
+  const auto verify = [&](const InputFile& file, const InputBytes& input) {
     for (const ByteSpan bytes : split_frames(input.bytes()))
       verify_frame(file, input, FrameFile(bytes, options), flags);
-  });
+  };
+  const int code = for_each_archive(
+      inputs, verify, [](runs::Checkpoint& own) { own.check_states(/*reads=*/true); });
   return store_code != kExitOk ? store_code : code;
 }
 

@@ -1,39 +1,47 @@
 #include "io/checkpoints.h"
 
-#include "base/mapping.h"
-#include "gradwire/frame.h"
 #include "io/errors.h"
-#include "store/run_folder.h"
 
 namespace gradwire::cli {
 namespace {
 
-void verify_states(const runs::Generation& files) {
-  const Mapping training(files.training());
-  const ArchiveReader archive(training.bytes());
-  const auto index = runs::Index::parse(archive.tensor(archive.find(runs::kIndexTensor)).data);
-  for (std::size_t k = 0; k < index.objects.size(); ++k) {
-    const std::vector<std::uint64_t>& hashes = index.objects[k].state_hashes;
-    for (std::size_t rank = 0; rank < hashes.size(); ++rank)
-      runs::open_state(files.state(k, rank), hashes[rank]);
-  }
+/// A save may have replaced the files since they were listed.
+runs::Checkpoint reopen(const InputFile& file) {
+  runs::Search found = runs::find_archives(std::filesystem::path(file.path).parent_path());
+  if (!found.checkpoint) throw InputChanged(file.path);
+  return std::move(*found.checkpoint);
 }
 
 }  // namespace
 
-std::vector<std::string> open_checkpoints(const std::vector<std::string>& paths, CheckpointUse use,
-                                          int& code) {
-  std::vector<std::string> opened;
-  for (const std::string& path : paths) {
-    const int own = guarded(path, [&] {
-      const std::optional<runs::Generation> files = runs::find_archives(path);
-      opened.push_back(files ? files->model().string() : path);
-      if (files && use != CheckpointUse::model) opened.push_back(files->training());
-      if (files && use == CheckpointUse::verify) verify_states(*files);
-    });
-    if (code == kExitOk) code = own;
-  }
-  return opened;
+std::optional<std::filesystem::path> find_trained_model(const std::string& folder) {
+  const runs::Search found = runs::find_archives(folder);
+  if (!found.warning.empty()) terminal().warn(folder, found.warning);
+  return found.checkpoint ? std::optional(found.checkpoint->model.path) : std::nullopt;
+}
+
+InputBytes open_input(const InputFile& file) {
+  if (!file.is_checkpoint) return InputBytes(file.path);
+  runs::Checkpoint own = reopen(file);
+  return InputBytes(own.model.path, own.held.hold(own.model.path));
+}
+
+int for_each_archive(const InputSet& inputs,
+                     const std::function<void(const InputFile&, const InputBytes&)>& work,
+                     const std::function<void(runs::Checkpoint&)>& inspect) {
+  return for_each_file(inputs, [&](InputFile file) {
+    if (!file.is_checkpoint) {
+      work(file, InputBytes(file.path));
+      return;
+    }
+    runs::Checkpoint own = reopen(file);
+    if (inspect) inspect(own);
+    file.path = own.model.path;
+    work(file, InputBytes(file.path, own.held.hold(file.path)));
+    file.path = own.training.path;
+    runs::naming_file(file.path,
+                      [&] { work(file, InputBytes(file.path, own.held.hold(file.path))); });
+  });
 }
 
 }  // namespace gradwire::cli

@@ -1,21 +1,21 @@
 // The folders of save_checkpoint in C++, as inputs.
 #pragma once
 
-#include <cstdint>
-#include <string>
-#include <vector>
+#include "io/input_bytes.h"
+#include "io/paths.h"
+#include "store/run_reader.h"
 
 namespace gradwire::cli {
 
-enum class CheckpointUse : std::uint8_t {
-  model,   ///< The archive of the weights and buffers stands for the folder.
-  show,    ///< So does that of the optimizers.
-  verify,  ///< The lossy states are checked too.
-};
+/// Returns the archive of the weights, if the folder has a checkpoint. It reports warnings.
+std::optional<std::filesystem::path> find_trained_model(const std::string& folder);
 
-/// Replaces such folders by their archives, without what unfinished saves have left. It reports a
-/// folder that it cannot read, leaves it out, and sets `code` unless that is set.
-std::vector<std::string> open_checkpoints(const std::vector<std::string>& paths, CheckpointUse use,
-                                          int& code);
+/// Opens a file, or the weights that its checkpoint's folder has now.
+InputBytes open_input(const InputFile& file);
+
+/// Like for_each_file, but with both archives of each checkpoint, which `inspect` gets first.
+int for_each_archive(const InputSet& inputs,
+                     const std::function<void(const InputFile&, const InputBytes&)>& work,
+                     const std::function<void(runs::Checkpoint&)>& inspect = {});
 
 }  // namespace gradwire::cli

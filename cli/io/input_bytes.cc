@@ -15,9 +15,9 @@ std::string shown_input(const std::string& path) {
   return is_standard_stream(path) ? "stdin" : path;
 }
 
-InputBytes::InputBytes(const std::string& path) : path_(path) {
-  const OpenFile descriptor(is_standard_stream(path) ? ::dup(STDIN_FILENO)
-                                                     : ::open(path.c_str(), O_RDONLY | O_CLOEXEC));
+InputBytes::InputBytes(const std::string& path, int held) : path_(path) {
+  const int given = is_standard_stream(path) ? STDIN_FILENO : held;
+  const OpenFile descriptor(given >= 0 ? ::dup(given) : ::open(path.c_str(), O_RDONLY | O_CLOEXEC));
   if (!descriptor) fail_errno("cannot open", errno);
   struct stat status = {};
   if (::fstat(descriptor.get(), &status) != 0) fail_errno("cannot read", errno);
@@ -25,11 +25,11 @@ InputBytes::InputBytes(const std::string& path) : path_(path) {
   const bool is_regular = S_ISREG(status.st_mode);
   if (is_regular && !is_standard_stream(path)) attributes_ = attributes_of(status);
   if (is_regular) access_ = Access::of(descriptor.get(), status, shown_input(path));
-  stamp_ = stamp_of(status);
+  if (held < 0) stamp_ = stamp_of(status);
   // Files of /proc say that they have 0 bytes; a redirected stdin may not be at its start.
   if (is_regular && status.st_size > 0 && ::lseek(descriptor.get(), 0, SEEK_CUR) == 0) {
     bytes_ = mapping_.emplace(descriptor.get(), static_cast<std::size_t>(status.st_size)).bytes();
-    if (has_writer(path)) hash_ = xxh3_64_in_parts(bytes_, release_pages);
+    if (held < 0 && has_writer(path)) hash_ = xxh3_64_in_parts(bytes_, release_pages);
   } else {
     read_all(descriptor.get());
   }

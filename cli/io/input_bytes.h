@@ -22,8 +22,9 @@ std::string shown_input(const std::string& path);
 /// Read-only bytes of a file or of stdin. Regular files are mapped, others are read to their end.
 class InputBytes {
  public:
-  /// Throws Error(io) when the path is missing, unreadable or a folder.
-  explicit InputBytes(const std::string& path);
+  /// Throws Error(io) when the path is missing, unreadable or a folder. With `held`, it reads that
+  /// descriptor instead, whose file never changes but may lose its name.
+  explicit InputBytes(const std::string& path, int held = -1);
 
   ByteSpan bytes() const { return bytes_; }
   /// Those of a regular file, for the file made from it.

@@ -12,6 +12,7 @@
 #include "files/io/weight_names.h"
 #include "gradwire/model_folder.h"
 #include "gradwire/staging.h"
+#include "io/checkpoints.h"
 #include "io/errors.h"
 #include "io/file_list.h"
 #include "io/input_bytes.h"
@@ -56,7 +57,7 @@ class FolderSearch {
     visit({folder, "", false, false});
     std::sort(set_.files.begin() + first, set_.files.end(),
               [](const InputFile& a, const InputFile& b) { return a.path < b.path; });
-    if (std::ssize(set_.files) > first || set_.is_resumed) return;
+    if (std::ssize(set_.files) > first || set_.is_resumed || set_.has_unread) return;
     const char* const wanted =
         is_limited ? "tensor files such as .safetensors or .npy; -o FOLDER takes every file"
         : select_ == Select::archives ? ".gw files"
@@ -105,6 +106,15 @@ class FolderSearch {
     set_.files.emplace_back(file).stamp = stamp_of(status);
   }
 
+  /// A folder that is named and has no archive may be the rest of one, or one of release 0.18.
+  bool takes_checkpoint(const std::vector<fs::path>& paths, bool is_root) const {
+    if (select_ != Select::archives && select_ != Select::tensor_files_and_archives) return false;
+    const auto is_archive = [](const fs::path& path) { return path.extension() == ".gw"; };
+    return (is_root && std::ranges::none_of(paths, is_archive)) ||
+           std::ranges::any_of(
+               paths, [&](auto& own) { return is_archive(own) && runs::is_own_file(own); });
+  }
+
   void visit_folder(const InputFile& folder, const Attributes& attributes) {
     const bool is_root = folder.below.empty();
     if (!is_root && is_same_file(folder.path, output_)) return;
@@ -127,18 +137,24 @@ class FolderSearch {
     Access folders = folder.folders;
     if (!own.is_public()) folders &= own;
     const bool is_linked = folder.is_in_linked_folder || (!is_root && fs::is_symlink(folder.path));
-    const std::vector<fs::path> paths(fs::directory_iterator(folder.path),
-                                      fs::directory_iterator{});
+    std::vector<fs::path> paths(fs::directory_iterator(folder.path), fs::directory_iterator{});
     if (select_ == Select::all) {
       std::set<std::string>& names = set_.listings[folder.path];
       for (const fs::path& path : paths) names.insert(path.filename());
     }
-    parents_.push_back(folder.path);
-    for (const fs::path& path : paths) {
-      try_listing(path, set_, [&] {
-        visit({path, folder.below / path.filename(), false, is_linked, std::nullopt, folders});
+    const auto entry = [&](const fs::path& path) {
+      return InputFile{path,   folder.below / path.filename(), false, is_linked, std::nullopt,
+                       folders};
+    };
+    if (takes_checkpoint(paths, is_root)) {
+      std::erase_if(paths, runs::is_own_file);
+      try_listing(folder.path, set_, [&] {
+        if (const auto model = find_trained_model(folder.path))
+          set_.files.emplace_back(entry(*model)).is_checkpoint = true;
       });
     }
+    parents_.push_back(folder.path);
+    for (const fs::path& path : paths) try_listing(path, set_, [&] { visit(entry(path)); });
     parents_.pop_back();
   }
 

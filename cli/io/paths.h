@@ -20,7 +20,8 @@ struct InputFile {
   bool is_named = true;  ///< an argument itself, not found in a folder
   bool is_in_linked_folder = false;
   std::optional<FileStamp> stamp = std::nullopt;  ///< when the inputs were listed
-  Access folders = {};  ///< of those that lead to it, from the one that was named
+  Access folders = {};         ///< of those that lead to it, from the one that was named
+  bool is_checkpoint = false;  ///< the weights of save_checkpoint, which stand for all its files
 };
 
 struct InputSet {

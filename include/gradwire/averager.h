@@ -77,8 +77,9 @@ struct Joiner {
 
 struct NamedAverager {
   std::string name;
-  GradientAverager* averager;
-  std::vector<std::uint8_t>* model;
+  GradientAverager* averager = nullptr;
+  std::vector<std::uint8_t>* model = nullptr;
+  std::optional<FlatBuffer> weights = std::nullopt;
 };
 
 /// Collective. These are GradientAverager's calls for several averagers, whose checkpoints are then
@@ -228,14 +229,19 @@ class GradientAverager {
 
   /// Adds it to this rank's part of all later checkpoints.
   void add_rank_state(RankState state);
-  /// Collective. Saves every rank's state and rank 0's `model`, such as its weights and optimizer.
-  /// The folder's previous checkpoint stays valid until the new one is complete; if it is another
-  /// averager's, this throws. All ranks must share the folder only under a lossy spec.
-  void save_checkpoint(const std::filesystem::path& folder, std::span<const std::uint8_t> model);
+  /// Collective. Saves every rank's state, and rank 0's `model` and `weights`. The weights are laid
+  /// out like the gradients, and are stored as named, compressed tensors. `model` has all else,
+  /// such as the optimizer. The folder's previous checkpoint stays valid until the new one is
+  /// complete; if it is another averager's, this throws. All ranks must share the folder only under
+  /// a lossy spec.
+  void save_checkpoint(const std::filesystem::path& folder, std::span<const std::uint8_t> model,
+                       std::optional<FlatBuffer> weights = {});
   /// Collective. Resumes from that folder on any number of ranks, and returns `model` on all of
-  /// them. Under another spec, it warns and drops the residuals. It returns nothing if the folder
-  /// is missing or has no checkpoint, and throws for the path of a file.
-  std::optional<std::vector<std::uint8_t>> load_checkpoint(const std::filesystem::path& folder);
+  /// them. Pass `weights` if the save had them. Under another spec, it warns and drops the
+  /// residuals. It returns nothing if the folder is missing or has no checkpoint, and throws if a
+  /// save could not use it either.
+  std::optional<std::vector<std::uint8_t>> load_checkpoint(const std::filesystem::path& folder,
+                                                           std::optional<FlatBuffer> weights = {});
 
  private:
   friend class detail::Averager;

@@ -76,9 +76,10 @@ struct SharedOption {
 /// data loader. They pass through all ranks, so they should be small.
 struct RankState {
   std::string name;
-  /// It is called in each save, also on a rank that has joined.
+  /// It is called in each save, also on a rank that has joined, and before `load`.
   std::function<std::string()> save;
-  /// It is not called if the checkpoint has none of this name and rank.
+  /// It is called before the weights change, unless the checkpoint has none of this name and rank.
+  /// If loading then fails, it is called again with what `save` has returned.
   std::function<void(const std::string&)> load;
 };
 

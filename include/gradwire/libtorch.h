@@ -159,7 +159,7 @@ class DataParallel {
   /// Resumes from such a folder on any number of ranks and under any spec, and returns its `step`.
   /// It takes the parts that this object has, by name. If a weight is missing or has another shape,
   /// or an optimizer is of another kind, it throws and changes nothing. It returns nothing if the
-  /// folder is missing or has no checkpoint, and throws for the path of a file.
+  /// folder is missing or has no checkpoint, and throws if a save could not use it either.
   std::optional<std::uint64_t> load_checkpoint(const std::filesystem::path& folder) {
     return load_checkpoint(folder, {{"", this}});
   }

@@ -7,7 +7,7 @@
 #include "files/io/access.h"
 #include "gradwire/safetensors.h"
 #include "gradwire/staging.h"
-#include "store/run_folder.h"
+#include "store/run_reader.h"
 
 namespace gradwire::python {
 namespace {
@@ -55,9 +55,12 @@ void bind_staging(nb::module_& module) {
 }  // namespace
 
 void bind_checkpoint(nb::module_& module) {
-  module.def("trained_model_in", [](const std::filesystem::path& folder) {
-    const std::optional<runs::Generation> found = runs::find_archives(folder);
-    return found ? std::optional(found->model()) : std::nullopt;
+  // It returns a new descriptor of the model's archive, or -1, and a warning.
+  module.def("open_trained_model", [](const std::filesystem::path& folder) {
+    const nb::gil_scoped_release released;
+    auto found = runs::find_archives(folder);
+    auto& own = found.checkpoint;
+    return std::pair(own ? ::dup(own->held.hold(own->model.path)) : -1, found.warning);
   });
   bind_safetensors(module);
   bind_staging(module);

@@ -5,45 +5,51 @@
 
 #include "base/bytes.h"
 #include "base/fail.h"
-#include "gradwire/hash.h"
+#include "base/mapping.h"
+#include "gradwire/frame.h"
 
 namespace gradwire::runs {
 namespace {
 
 namespace fs = std::filesystem;
 
-constexpr std::string_view kPrefix = "checkpoint-";
-constexpr std::uint8_t kVersion = 2;
+constexpr std::uint8_t kVersion = 3;
 
-/// Returns nothing for any file that a save has not written.
-std::optional<std::uint64_t> generation_of(std::string_view name) {
-  if (!name.starts_with(kPrefix)) return std::nullopt;
-  name.remove_prefix(kPrefix.size());
-  std::uint64_t number = 0;
-  const auto [end, error] = std::from_chars(name.begin(), name.end(), number);
-  const std::string_view kind(end, name.end());
-  const bool is_own = kind == ".complete" || kind == ".model.gw" || kind == ".training.gw" ||
-                      (kind.starts_with(".state-") && kind.ends_with(".gwav"));
-  return error == std::errc() && is_own ? std::optional(number) : std::nullopt;
-}
-
-struct Listing {
-  explicit Listing(const fs::path& folder) {
-    for (const fs::directory_entry& entry : fs::directory_iterator(folder)) {
-      const fs::path& path = entry.path();
-      const std::optional<std::uint64_t> number = generation_of(path.filename().native());
-      latest = std::max(latest, number.value_or(0));
-      if (path.extension() == ".complete") complete = std::max(complete, number);
-      has_first_index |= path.filename() == kFirstIndexName;
-      has_archives |= path.extension() == ".gw";
+/// A file's name with a slash, which no name has, for each number, and the first of those.
+struct Pattern {
+  explicit Pattern(const fs::path& path) {
+    const std::string name = path.filename();
+    for (std::string_view rest = name; !rest.empty();) {
+      std::uint64_t number = 0;
+      const auto [end, error] = std::from_chars(rest.begin(), rest.end(), number);
+      const bool is_number = error == std::errc() && (rest[0] != '0' || end == rest.begin() + 1);
+      if (is_number && !first) first = number;
+      text += is_number ? '/' : rest[0];
+      rest.remove_prefix(is_number ? static_cast<std::size_t>(end - rest.begin()) : 1);
     }
   }
 
-  std::optional<std::uint64_t> complete;
-  std::uint64_t latest = 0;
-  bool has_first_index = false;
-  bool has_archives = false;
+  std::string text;
+  std::optional<std::uint64_t> first;
 };
+
+/// `gradwire compress` gives a user's file checkpoint-5.model the name of a save's archive.
+bool is_compressed_file(const fs::path& path) {
+  try {
+    return ArchiveReader(Mapping(path).bytes()).source_kind() != SourceKind::none;
+  } catch (const Error&) {
+    return false;
+  }
+}
+
+std::optional<std::uint64_t> generation_of(const fs::path& path) {
+  const Pattern name(path);
+  for (const std::string kind : {"state-/-/.gwav", "unfinished", "complete"})
+    if (name.text == "checkpoint-/." + kind) return name.first;
+  const bool is_archive =
+      name.text == "checkpoint-/.model.gw" || name.text == "checkpoint-/.training.gw";
+  return is_archive && !is_compressed_file(path) ? name.first : std::nullopt;
+}
 
 // Each of these writes or reads a field, so that one function has the order of all.
 
@@ -93,7 +99,7 @@ void code_field(Stream& stream, std::vector<Item>& items) {
 }  // namespace
 
 fs::path Generation::file(const std::string& kind) const {
-  return folder / formatted("{}{}.{}", kPrefix, number, kind);
+  return folder / formatted("checkpoint-{}.{}", number, kind);
 }
 
 fs::path Generation::state(std::size_t object, std::size_t rank) const {
@@ -101,69 +107,55 @@ fs::path Generation::state(std::size_t object, std::size_t rank) const {
 }
 
 bool is_own_file(const fs::path& path) {
-  return path.filename() == kFirstIndexName || generation_of(path.filename().native());
+  return path.filename() == kFirstIndexName || generation_of(path);
 }
 
-std::optional<Generation> find_checkpoint(const fs::path& folder) {
-  if (!fs::is_directory(folder)) return std::nullopt;
-  const Listing found(folder);
-  if (found.complete) return Generation{.folder = folder, .number = *found.complete};
-  if (found.latest == 0) return std::nullopt;  // Only a complete checkpoint has a successor.
-  fail(ErrorKind::corrupt, "the empty file {} is missing; create it if the others are whole",
-       Generation{.folder = folder, .number = found.latest}.mark().string());
+Listing list_generations(const fs::path& folder) {
+  Listing listing;
+  for (const fs::path& path : fs::directory_iterator(folder))
+    if (const auto number = generation_of(path)) listing[*number].insert(path);
+  return listing;
 }
 
-std::optional<Generation> find_archives(const fs::path& folder) {
+void remove_generations(const fs::path& folder,
+                        const std::function<bool(std::uint64_t)>& is_removed) try {
   std::error_code error;
-  if (fs::directory_iterator(folder, error) == fs::directory_iterator()) return std::nullopt;
-  const Listing found(folder);
-  if (found.complete) return Generation{.folder = folder, .number = *found.complete};
-  if (!found.has_first_index || found.has_archives) return std::nullopt;
-  fail(ErrorKind::unsupported,
-       "this checkpoint is from release 0.18, and has no named tensors; call load_checkpoint and "
-       "save_checkpoint once in its program to convert it");
+  // In the order of names, a model goes before its states, and the note of an unfinished save last.
+  for (const auto& [number, paths] : list_generations(folder))
+    for (const fs::path& path : paths)
+      if (is_removed(number)) fs::remove(path, error);
+} catch (const fs::filesystem_error&) {  // NOLINT(*-empty-catch): the next save tries again
 }
 
-void remove_others(const fs::path& folder, std::optional<std::uint64_t> kept, bool first_format) {
-  std::vector<fs::path> others;
-  std::error_code error;
-  for (fs::directory_iterator entry(folder, error); !error && entry != fs::directory_iterator();
-       entry.increment(error)) {
-    const std::string name = entry->path().filename();
-    const bool is_first =
-        name == kFirstIndexName || (name.starts_with("state-") && name.ends_with(".gwav"));
-    const std::optional<std::uint64_t> number = generation_of(name);
-    if (number ? number != kept : first_format && is_first) others.push_back(entry->path());
-  }
-  std::ranges::sort(others);  // A mark goes before its files.
-  for (const fs::path& path : others) fs::remove(path, error);
+void remove_first_format(const fs::path& folder) try {
+  if (!fs::exists(folder / kFirstIndexName)) return;
+  for (const fs::path& path : std::vector<fs::path>(fs::directory_iterator(folder), {}))
+    if (Pattern(path).text == "state-/-/.gwav") fs::remove(path);
+  fs::remove(folder / kFirstIndexName);
+} catch (const fs::filesystem_error&) {  // NOLINT(*-empty-catch): the next save tries again
 }
 
 Index Index::parse(const Bytes& bytes) {
   ByteReader in(bytes);
-  if (const unsigned version = in.u8("version"); version != kVersion) {
+  const unsigned version = in.u8("version");
+  if (version != 2 && version != kVersion) {
     fail(ErrorKind::unsupported, "the checkpoint has version {}, this build reads up to {}",
          version, kVersion);
   }
   Index index;
   code_field(in, index);
+  if (version > 2) index.model_hash = in.u64("model's hash");
   in.expect_end("checkpoint's index");
   return index;
 }
 
 Bytes Index::bytes() const {
-  Bytes bytes{kVersion};
+  Bytes bytes{model_hash ? kVersion : std::uint8_t{2}};
   ByteWriter out(bytes);
   Index own = *this;
   code_field(out, own);
+  if (model_hash) out.u64(*model_hash);
   return bytes;
-}
-
-std::shared_ptr<const Mapping> open_state(const fs::path& path, std::uint64_t hash) {
-  auto state = std::make_shared<const Mapping>(path);
-  if (xxh3_64_in_parts(state->bytes(), release_pages) >> 1U != hash)
-    fail(ErrorKind::corrupt, "{} is damaged, or is from another checkpoint", path.string());
-  return state;
 }
 
 }  // namespace gradwire::runs

@@ -1,17 +1,17 @@
 // The folder of save_checkpoint in C++; see docs/spec/checkpoint-folder.md.
 //
-// Each save has a new generation in the names of its files, and ends by creating an empty one. So
-// no file is ever replaced, and a job that is killed at any moment leaves a whole checkpoint.
+// Each save has a new generation in the names of its files. So no file is ever replaced, and a job
+// that is killed at any moment leaves a whole checkpoint.
 #pragma once
 
 #include <cstdint>
 #include <filesystem>
-#include <memory>
+#include <functional>
+#include <map>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
-
-#include "base/mapping.h"
 
 namespace gradwire::runs {
 
@@ -19,32 +19,32 @@ namespace gradwire::runs {
 inline constexpr const char* kFirstIndexName = "checkpoint.gwck";
 /// The tensor of the training archive that has this name holds the Index.
 inline constexpr const char* kIndexTensor = "gradwire:index";
+/// A reader starts so often at most, if saves keep replacing what it reads.
+inline constexpr int kAttempts = 100;
 
 /// The names of one checkpoint's files.
 struct Generation {
   std::filesystem::path model() const { return file("model.gw"); }
   std::filesystem::path training() const { return file("training.gw"); }
   std::filesystem::path state(std::size_t object, std::size_t rank) const;
-  std::filesystem::path mark() const { return file("complete"); }
+  std::filesystem::path unfinished() const { return file("unfinished"); }
   std::filesystem::path file(const std::string& kind) const;
 
   std::filesystem::path folder;
   std::uint64_t number = 0;
 };
 
-/// Tells whether a save gives one of its files this name.
+/// Tells whether this is the file of a save, as far as can be told if it is missing.
 bool is_own_file(const std::filesystem::path& path);
 
-/// Returns the folder's complete checkpoint. It returns nothing if the path is no folder, or if no
-/// save has been completed. It throws Error(corrupt) if one has been, but its mark is lost.
-std::optional<Generation> find_checkpoint(const std::filesystem::path& folder);
+/// The files of each generation, newest first.
+using Listing = std::map<std::uint64_t, std::set<std::filesystem::path>, std::greater<>>;
+Listing list_generations(const std::filesystem::path& folder);
 
-/// The same for programs that take any folder. It throws only Error(unsupported), for one of 0.18.
-std::optional<Generation> find_archives(const std::filesystem::path& folder);
-
-/// Removes what it can of all other generations, and with `first_format` also the files of 0.18.
-void remove_others(const std::filesystem::path& folder, std::optional<std::uint64_t> kept,
-                   bool first_format);
+/// These remove what they can.
+void remove_generations(const std::filesystem::path& folder,
+                        const std::function<bool(std::uint64_t)>& is_removed);
+void remove_first_format(const std::filesystem::path& folder);
 
 struct OptimizerIndex {
   std::string kind;
@@ -72,10 +72,7 @@ struct Index {
   std::uint64_t step = 0;
   std::uint64_t stamp = 0;  ///< It identifies the save, and tells its order in its process.
   std::vector<ObjectIndex> objects;
+  std::optional<std::uint64_t> model_hash;  ///< Version 2 has none.
 };
-
-/// Returns a lossy state's file. It throws Error(corrupt) unless its hash, shifted right by one
-/// bit, is this.
-std::shared_ptr<const Mapping> open_state(const std::filesystem::path& path, std::uint64_t hash);
 
 }  // namespace gradwire::runs

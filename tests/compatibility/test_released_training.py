@@ -40,6 +40,9 @@ def test_the_averager_resumes_with_the_settings_of_the_release(averager, release
     # Adam calls the C library's pow. After 0.17.0, the default order of sums has changed.
     is_exact = run.optimizer != "adam" and release != "0.17.0"
     training.check_resumes(train, tmp_path / "averager" / name, run, is_exact=is_exact)
+    # The save has replaced all files of the release by one generation.
+    left = {path.name.split(".")[0] for path in tmp_path.glob(f"averager/{name}/checkpoint/*")}
+    assert len(left) == run.has_checkpoint
 
 
 @since("0.19.0")

@@ -269,6 +269,65 @@ struct OpaqueSgd : optim::SGD {
   using SGD::SGD;
 };
 
+TEST_F(Checkpoints, RefuseABufferOfAnotherShapeUnlessItIsEmpty) {
+  const auto make = [](std::int64_t length) {
+    nn::Linear model(2, 2);
+    model->register_buffer("mask", torch::ones({length, length}));
+    model->to(device());
+    return model;
+  };
+  nn::Linear saved = make(4);
+  nn::Linear larger = make(8);
+  nn::Linear lazy = make(0);
+  DataParallel({saved}, MPI_COMM_WORLD).save_checkpoint(folder());
+  EXPECT_THAT(error_of([&] { DataParallel({larger}, MPI_COMM_WORLD).load_checkpoint(folder()); }),
+              HasSubstr("'mask' has the shape (8, 8), but was saved with (4, 4)"));
+  DataParallel({lazy}, MPI_COMM_WORLD).load_checkpoint(folder());
+  EXPECT_TRUE(have_same_bits(lazy->buffers()[0], saved->buffers()[0]));
+}
+
+/// It saves as LibTorch's base class does.
+struct ForgetfulSgd : optim::SGD {
+  using SGD::SGD;
+  void save(torch::serialize::OutputArchive& /*archive*/) const override {}
+  void load(torch::serialize::InputArchive& /*archive*/) override {}
+};
+
+TEST_F(Checkpoints, RefuseAnOptimizerThatSavesNothingOnlyIfItHasAState) {
+  nn::Sequential model = layers();
+  ForgetfulSgd optimizer(model->parameters(), optim::SGDOptions(0.1).momentum(0.9));
+  DataParallel parallel({model, optimizer}, MPI_COMM_WORLD);
+  parallel.save_checkpoint(folder(), 1);
+  train_step(model, optimizer, parallel);
+  EXPECT_THAT(error_of([&] { parallel.save_checkpoint(folder(), 2); }),
+              HasSubstr("has a state, but saves nothing"));
+  EXPECT_EQ(parallel.load_checkpoint(folder()), 1);
+}
+
+TEST_F(Checkpoints, GiveAnOptimizerItsStateBackIfALaterPartThrows) {
+  nn::Sequential model = layers();
+  OpaqueSgd optimizer(model->parameters(), optim::SGDOptions(0.1).momentum(0.9));
+  const RankState epoch{
+      .name = "epoch",
+      .save = [] { return is_last_rank() ? "epoch 3" : "3"; },
+      .load = [](const std::string& text) { (void)std::stoi(text); },
+  };
+  DataParallel parallel({model, optimizer, epoch}, MPI_COMM_WORLD);
+  const auto state = [&] {
+    const auto* own =
+        gradwire::mpi::detail::state_of<optim::SGDParamState>(optimizer, model->parameters()[0]);
+    return torch::cat({weights_of(*model), own->momentum_buffer().flatten()});
+  };
+  train_step(model, optimizer, parallel);
+  parallel.save_checkpoint(folder());
+  train_step(model, optimizer, parallel);
+  const Tensor before = state();
+  const Tensor generator = at::globalContext().defaultGenerator(torch::kCPU).get_state();
+  EXPECT_THAT(error_of([&] { parallel.load_checkpoint(folder()); }), HasSubstr("stoi"));
+  EXPECT_TRUE(have_same_bits(state(), before));
+  EXPECT_TRUE(at::globalContext().defaultGenerator(torch::kCPU).get_state().equal(generator));
+}
+
 /// tests/compatibility/training.py resumes a release's checkpoint with this, and recordings depend
 /// on all of it. Each saved part reaches the final values, and starts otherwise in a resumed job.
 TEST(Recorded, NamedObjectsTrainUntilAStepAndSave) {

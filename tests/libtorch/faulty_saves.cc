@@ -147,7 +147,7 @@ bool meets_fault(const fs::path& folder, int victim, bool kills, int operation, 
   save_checkpoint(folder, resumed.both());
   int ranks = 0;
   MPI_Comm_size(MPI_COMM_WORLD, &ranks);
-  require(own_rank() != 0 || std::distance(fs::directory_iterator(folder), {}) == 3 + ranks,
+  require(own_rank() != 0 || std::distance(fs::directory_iterator(folder), {}) == 2 + ranks,
           "files of a failed save are left");
   return has_met != 0;
 }

@@ -167,7 +167,7 @@ TEST_F(AveragerCheckpoint, DamageIsNamedAndChangesNothing) {
   const Values model = flat_step(first, 0);
   for (const std::string kind : {"model.gw", "training.gw", "state-0-0.gwav"}) {
     first.save_checkpoint(folder() / kind, bytes_of(model));
-    const fs::path path = folder() / kind / ("checkpoint-0." + kind);
+    const fs::path path = folder() / kind / ("checkpoint-1." + kind);
     on_rank_0([&] {
       std::fstream file(path);
       file.seekp(static_cast<std::streamoff>(fs::file_size(path) / 2)) << "damage";
@@ -192,15 +192,15 @@ TEST_F(AveragerCheckpoint, OnlyAMissingOrEmptyFolderIsNoCheckpoint) {
   const auto refusal = [&](ErrorKind kind, const char* name) {
     return common_error(kind, [&] { averager.load_checkpoint(folder() / name); });
   };
-  EXPECT_THAT(refusal(ErrorKind::io, "checkpoint-1.model.gw"), HasSubstr("is a file"));
+  EXPECT_THAT(refusal(ErrorKind::io, "checkpoint-2.model.gw"), HasSubstr("is a file"));
   EXPECT_THAT(refusal(ErrorKind::io, "checkpoint-7.gw/"), HasSubstr("is a file"));
-  for (const char* const replaced : {"checkpoint-0.model.gw", "checkpoint.gwck"})
+  for (const char* const replaced : {"checkpoint-1.model.gw", "checkpoint.gwck"})
     EXPECT_THAT(refusal(ErrorKind::io, replaced), HasSubstr("pass that folder"));
   EXPECT_EQ(averager.load_checkpoint(folder() / "critic"), std::nullopt);
   EXPECT_EQ(averager.load_checkpoint(folder() / "critic" / "run.gw"), std::nullopt);
   EXPECT_THAT(refusal(ErrorKind::io, "link/run"), HasSubstr("leads nowhere"));
-  on_rank_0([&] { fs::remove(folder() / "checkpoint-1.complete"); });
-  EXPECT_THAT(refusal(ErrorKind::corrupt, ""), HasSubstr("checkpoint-1.complete is missing"));
+  on_rank_0([&] { fs::remove(folder() / "checkpoint-2.training.gw"); });
+  EXPECT_THAT(refusal(ErrorKind::corrupt, ""), HasSubstr("checkpoint-2.training.gw is missing"));
 }
 
 TEST_F(AveragerCheckpoint, AnotherSpecStartsAfreshWithAWarning) {
@@ -342,6 +342,214 @@ TEST_F(AveragerCheckpoint, OnlyResidualsNeedASharedFolder) {
   EXPECT_THAT(common_error(ErrorKind::io, [&] { lossy.save_checkpoint(own, {}); }),
               HasSubstr("all ranks must share"));
   EXPECT_EQ(exact.load_checkpoint(own), Bytes{1});
+}
+
+TEST_F(AveragerCheckpoint, AnUnfitFolderIsRefusedByTheFirstLoad) {
+  on_rank_0([&] { fs::create_directories(folder()); });
+  GradientAverager exact(MPI_COMM_WORLD, "lossless", small_model());
+  GradientAverager lossy(MPI_COMM_WORLD, "topk", small_model());
+  const fs::path own = folder() / std::to_string(world_rank()) / "run";
+  EXPECT_EQ(exact.load_checkpoint(own), std::nullopt);
+  EXPECT_EQ(lossy.load_checkpoint(folder() / "shared" / "run" / ""), std::nullopt);
+  if (world_size() > 1) {
+    EXPECT_THAT(common_error(ErrorKind::io, [&] { lossy.load_checkpoint(own); }),
+                HasSubstr("all ranks must share"));
+  }
+  // Not even root can write there.
+  EXPECT_THAT(common_error(ErrorKind::io, [&] { exact.load_checkpoint("/proc/run"); }),
+              HasSubstr("/proc"));
+  on_rank_0([&] { EXPECT_TRUE(fs::is_empty(folder())); });
+}
+
+/// Its weights, its model's bytes and its RankState all tell how many steps it has taken.
+struct CountingJob {
+  explicit CountingJob(MPI_Comm comm, const char* spec = "topk")
+      : averager(comm, spec, {{.name = "w", .shape = {128, 128}}}) {
+    averager.set_optimizer(mpi::SgdSettings{});
+    averager.add_rank_state({
+        .name = "position",
+        .save = [this] { return std::to_string(position); },
+        .load = [this](const std::string& text) { position = std::stoi(text); },
+    });
+  }
+  void step_and_save(const fs::path& folder) {
+    flat_step(averager, static_cast<unsigned>(++position));
+    std::ranges::fill(weights, static_cast<float>(position));
+    averager.save_checkpoint(folder, bytes_of(std::to_string(position)), weights);
+  }
+  /// Returns the steps, and expects all parts to agree on them.
+  int load(const fs::path& folder) {
+    const Bytes model = averager.load_checkpoint(folder, weights).value_or(Bytes{'0'});
+    const int steps = std::stoi(std::string(model.begin(), model.end()));
+    EXPECT_EQ(weights, Values(weights.size(), static_cast<float>(steps)));
+    return steps;
+  }
+
+  GradientAverager averager;
+  Values weights = Values(std::size_t{128} * 128);
+  int position = 0;
+};
+
+std::vector<fs::path> files_in(const fs::path& folder) {
+  std::vector<fs::path> files(fs::directory_iterator(folder), {});
+  std::ranges::sort(files);
+  return files;
+}
+
+TEST_F(AveragerCheckpoint, ACopyThatStopsAfterAnyFileGivesOneWholeSaveOrAnError) {
+  if (world_size() > 2) GTEST_SKIP();
+  CountingJob job(MPI_COMM_WORLD);
+  std::vector<Bytes> residuals(1);
+  for (const char* const name : {"run", "same-names", "run"}) {
+    job.step_and_save(folder() / name);
+    residuals.push_back(job.averager.save());
+    if (job.position == 1) on_rank_0([&] { fs::copy(folder() / "run", folder() / "earlier"); });
+  }
+  on_rank_0([&] { fs::create_directory(folder() / "empty"); });
+  struct Copy {
+    const char *from, *over;
+    int steps, steps_until_whole;  ///< The second is 0 for an error.
+  };
+  for (const Copy copy : {
+           Copy{.from = "run", .over = "empty", .steps = 3, .steps_until_whole = 0},
+           Copy{.from = "earlier", .over = "empty", .steps = 1, .steps_until_whole = 0},
+           Copy{.from = "same-names", .over = "earlier", .steps = 2, .steps_until_whole = 0},
+           Copy{.from = "run", .over = "earlier", .steps = 3, .steps_until_whole = 1},
+       }) {
+    std::vector<fs::path> files = files_in(folder() / copy.from);
+    ASSERT_EQ(files.size(), 2 + world_size());
+    CountingJob resumed(MPI_COMM_WORLD);
+    const fs::path target = folder() / "target";
+    do {
+      on_rank_0([&] { fs::remove_all(target), fs::copy(folder() / copy.over, target); });
+      for (const fs::path& file : files) {
+        SCOPED_TRACE(file.string() + " over " + copy.over);
+        on_rank_0([&] { fs::copy(file, target, fs::copy_options::overwrite_existing); });
+        const int expected = file == files.back() ? copy.steps : copy.steps_until_whole;
+        if (expected == 0) {
+          common_error(ErrorKind::corrupt, [&] { resumed.load(target); });
+          continue;
+        }
+        EXPECT_EQ(resumed.load(target), expected);
+        EXPECT_EQ(resumed.position, expected);
+        EXPECT_EQ(resumed.averager.save(), residuals.at(static_cast<std::size_t>(expected)));
+      }
+    } while (std::ranges::next_permutation(files).found);
+    const std::string warnings = warnings_of(resumed.averager);
+    EXPECT_EQ(warnings.find("is passed over") != std::string::npos, copy.steps_until_whole > 0);
+  }
+}
+
+TEST_F(AveragerCheckpoint, LoadsAThousandTimesBesideAJobThatSaves) {
+  if (world_size() != 3) GTEST_SKIP();  // That run of the tests is in the tier `slow`.
+  const bool saves = world_rank() == 0;
+  MPI_Comm comm = MPI_COMM_NULL;
+  MPI_Comm_split(MPI_COMM_WORLD, saves ? 0 : 1, 0, &comm);
+  {
+    CountingJob job(comm);
+    on_rank_0([&] { job.step_and_save(folder()); });
+    int steps = 1;
+    for (int load = 0; load < 1000 && !saves; ++load) {
+      const int before = steps;
+      EXPECT_NO_THROW(steps = job.load(folder()));
+      EXPECT_GE(steps, before);
+      EXPECT_EQ(job.position, world_rank() == 1 ? steps : 0);  // The save has one rank.
+    }
+    MPI_Request request = MPI_REQUEST_NULL;
+    MPI_Ibarrier(MPI_COMM_WORLD, &request);
+    for (int is_done = 0; is_done == 0; MPI_Test(&request, &is_done, MPI_STATUS_IGNORE))
+      if (saves) job.step_and_save(folder());
+    if (!saves) {
+      EXPECT_THAT(job.averager.take_warnings(), ::testing::IsEmpty());
+    }
+  }
+  MPI_Comm_free(&comm);
+}
+
+TEST_F(AveragerCheckpoint, AWholeSaveOutlastsADamagedNewerOneAndAFailedSave) {
+  CountingJob job(MPI_COMM_WORLD);
+  job.step_and_save(folder() / "run");
+  on_rank_0([&] { fs::copy(folder() / "run", folder() / "backup"); });
+  job.step_and_save(folder() / "run");
+  on_rank_0([&] {
+    fs::copy(folder() / "run", folder() / "backup");
+    const fs::path state = folder() / "backup" / "checkpoint-2.state-0-0.gwav";
+    std::fstream(state).seekp(static_cast<std::streamoff>(fs::file_size(state) / 2)) << "damage";
+  });
+  CountingJob failing(MPI_COMM_WORLD);
+  failing.averager.add_rank_state({
+      .name = "full",
+      .save = []() -> std::string { throw Error(ErrorKind::io, "the disk is full"); },
+      .load = [](const std::string& /*text*/) {},
+  });
+  common_error(ErrorKind::io, [&] { failing.step_and_save(folder() / "backup"); });
+  EXPECT_EQ(failing.load(folder() / "backup"), 1);
+  EXPECT_THAT(warnings_of(failing.averager), HasSubstr("has no RankState 'full'"));
+}
+
+TEST_F(AveragerCheckpoint, OnlyALosslessSpecLoadsWithoutTheListedResiduals) {
+  CountingJob job(MPI_COMM_WORLD);
+  job.step_and_save(folder());
+  on_rank_0([&] {
+    for (const fs::path& file : files_in(folder()))
+      if (file.extension() == ".gwav") fs::remove(file);
+  });
+  EXPECT_THAT(common_error(ErrorKind::corrupt, [&] { job.load(folder()); }),
+              HasSubstr(".gwav is missing; to go on without residuals"));
+  CountingJob exact(MPI_COMM_WORLD, "auto");
+  EXPECT_EQ(exact.load(folder()), 1);
+  exact.step_and_save(folder());
+  EXPECT_EQ(job.load(folder()), 2);
+}
+
+TEST_F(AveragerCheckpoint, ASaveKeepsTheProgramsOwnFiles) {
+  const std::array names{"state-best-0.gwav", "state-5-0.gwav", "checkpoint-1.state-best.gwav",
+                         "checkpoint-007.model.gw"};
+  CountingJob job(MPI_COMM_WORLD);
+  job.step_and_save(folder());
+  on_rank_0([&] {
+    for (const char* const name : names) std::ofstream(folder() / name) << "It is the user's.";
+  });
+  job.step_and_save(folder());
+  for (const char* const name : names) EXPECT_TRUE(fs::exists(folder() / name)) << name;
+}
+
+TEST_F(AveragerCheckpoint, ARankStateThatThrowsOnOneRankChangesNothing) {
+  CountingJob job(MPI_COMM_WORLD);
+  job.averager.add_rank_state({
+      .name = "epoch",
+      .save = [] { return world_rank() + 1 == world_size() ? "epoch 3" : "3"; },
+      .load = [](const std::string& text) { (void)std::stoi(text); },
+  });
+  job.step_and_save(folder() / "first");
+  job.step_and_save(folder() / "second");
+  const Bytes residuals = job.averager.save();
+  common_error(ErrorKind::invalid_argument, [&] { job.load(folder() / "first"); });
+  EXPECT_EQ(job.position, 2);
+  EXPECT_EQ(job.weights.back(), 2);
+  EXPECT_EQ(job.averager.save(), residuals);
+}
+
+TEST_F(AveragerCheckpoint, WeightsLoadByNameAndOnlyInTheirShapeAndDtype) {
+  const mpi::ParameterInfo bias{.name = "bias", .shape = {2}};
+  GradientAverager first(MPI_COMM_WORLD, {{.name = "weight", .shape = {1, 3}}, bias});
+  Values weights{1, 2, 3, 4, 5};
+  first.save_checkpoint(folder(), {}, weights);
+  const auto load = [&](const mpi::ParameterInfo& weight) {
+    GradientAverager(MPI_COMM_WORLD, {bias, weight}).load_checkpoint(folder(), weights);
+  };
+  const auto refusal = [&](const mpi::ParameterInfo& weight) {
+    return common_error(ErrorKind::invalid_argument, [&] { load(weight); });
+  };
+  EXPECT_THAT(refusal({.name = "weight", .shape = {3, 1}}), HasSubstr("has the shape (3, 1)"));
+  EXPECT_THAT(refusal({.name = "weight", .shape = {1, 4}}), HasSubstr("weights"));
+  GradientAverager halves(MPI_COMM_WORLD, {{.name = "bias", .shape = {2}, .dtype = DType::f16}});
+  EXPECT_THAT(common_error(ErrorKind::invalid_argument,
+                           [&] { halves.load_checkpoint(folder(), std::span(weights).first(1)); }),
+              HasSubstr("has the dtype f16"));
+  EXPECT_EQ(weights, (Values{1, 2, 3, 4, 5}));
+  load({.name = "weight", .shape = {1, 3}});
+  EXPECT_EQ(weights, (Values{4, 5, 1, 2, 3}));
 }
 
 }  // namespace

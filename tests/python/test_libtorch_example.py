@@ -116,7 +116,8 @@ def vgg16(width):
 def test_python_and_the_command_open_a_checkpoint(train, project, tmp_path):
     printed = train("dgc(warmup=0)", "--steps", 60, "--checkpoint", tmp_path).stdout
     folder, model = tmp_path / "width4", vgg16(4).eval()
-    (folder / "checkpoint-1.model.gw").write_text("A killed save has left this.")
+    for name in ("checkpoint-2.unfinished", "checkpoint-2.model.gw"):
+        (folder / name).write_text("A killed save has left this.")
     model.load_state_dict(gradwire.load(folder, framework="torch"))
     pixels = np.fromfile(project / "t10k-images-idx3-ubyte", np.uint8, offset=16)
     labels = np.fromfile(project / "t10k-labels-idx1-ubyte", np.uint8, offset=8)
@@ -134,7 +135,7 @@ def test_python_and_the_command_open_a_checkpoint(train, project, tmp_path):
     run(command, "decompress", folder, "-o", output)
     assert {k: v.tobytes() for k, v in load_file(output).items()} == tensors_in(folder)
     assert "--rm" in run(command, "decompress", folder, "--rm", succeeds=False).stderr
-    state = folder / "checkpoint-0.state-0-1.gwav"
+    state = folder / "checkpoint-1.state-0-1.gwav"
     state.write_bytes(state.read_bytes()[1:])
     assert f"{state} is damaged" in run(command, "verify", folder, succeeds=False).stderr
 

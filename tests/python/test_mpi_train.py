@@ -213,7 +213,9 @@ def test_a_run_goes_on_under_another_spec_but_not_from_a_damaged_state(train, tm
     assert f"{file} is damaged" in train(*arguments, "topk", succeeds=False).stderr
     for path in tmp_path.glob("run1/*.gwav"):
         path.unlink()
-    assert "resuming topk after step 2" in train(*arguments, "topk").stderr
+    assert ".gwav is missing" in train(*arguments, "topk", succeeds=False).stderr
+    assert "resuming lossless after step 2" in train(*arguments, "--stop-at", 3, "lossless").stderr
+    assert "resuming topk after step 3" in train(*arguments, "topk").stderr
 
 
 def test_a_checkpoint_of_another_format_is_not_taken_for_none(train, tmp_path):

@@ -54,9 +54,11 @@ class Averager : public GradientAverager {
   /// Objects of one process with the same number train the same tensors, so each may replace the
   /// other's checkpoint.
   void identify_model(std::uint64_t number);
-  /// These are collective. Loading returns the step, or nothing if there is no checkpoint.
+  /// These are collective. Without `step`, the first object's successful steps are saved. Loading
+  /// returns the step, or nothing if there is no checkpoint.
   static void save_objects(const std::filesystem::path& folder,
-                           const std::vector<RunObject>& objects, std::uint64_t step);
+                           const std::vector<RunObject>& objects,
+                           std::optional<std::uint64_t> step);
   static std::optional<std::uint64_t> load_objects(const std::filesystem::path& folder,
                                                    const std::vector<RunObject>& objects);
 };

@@ -8,6 +8,8 @@
 #include <string>
 #include <vector>
 
+#include "gradwire/dtype.h"
+
 namespace gradwire::mpi::detail {
 
 // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
@@ -29,7 +31,8 @@ enum class Purpose : std::uint8_t { copy, save, load };
 struct Place {
   std::string name;
   std::function<HostValues(Purpose)> open = {};
-  std::optional<std::vector<std::int64_t>> shape = {};  ///< It is set if it cannot change.
+  std::optional<std::vector<std::int64_t>> shape = {};  ///< It is set if loading cannot change it.
+  std::optional<DType> dtype = {};                      ///< It is set if loading cannot cast.
   std::string tied_to = {};  ///< A further name of a weight has its first name here.
 };
 

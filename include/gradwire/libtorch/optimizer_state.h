@@ -88,6 +88,15 @@ inline void check_state(const torch::optim::Optimizer& optimizer,
   return bytes;
 }
 
+/// Tells whether `save` has written nothing, as that of LibTorch's base class does.
+[[gnu::cold]] inline bool is_empty_archive(std::span<const std::uint8_t> bytes) {
+  if (bytes.size() > std::size_t{1} << 16U) return false;  // An empty one has about 1 KB.
+  torch::serialize::InputArchive archive;
+  // NOLINTNEXTLINE(*-reinterpret-cast): characters may alias anything
+  archive.load_from(reinterpret_cast<const char*>(bytes.data()), bytes.size(), torch::kCPU);
+  return archive.keys().empty();
+}
+
 /// LibTorch moves the saved state to a weight each time that it is listed, which leaves a tied one
 /// with none. So other tensors stand in for the repeats.
 inline void load_once_per_weight(torch::optim::Optimizer& optimizer,

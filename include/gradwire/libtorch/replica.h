@@ -82,8 +82,11 @@ class Replica final : public Copies {
     }
     for (const auto& [name, weight] : model_->ties())
       all.weights.push_back({.name = name, .tied_to = model_->name_of(weight)});
-    for (const auto& [name, buffer] : model_->buffers())
+    for (const auto& [name, buffer] : model_->buffers()) {
       all.buffers.push_back(place_of(name, buffer));
+      // An empty one is yet to get its shape.
+      if (buffer.numel() > 0) all.buffers.back().shape = buffer.sizes().vec();
+    }
     for (const auto& [name, field] : model_->schedulers())
       all.schedulers.push_back(place_of(name, field));
     for (torch::optim::Optimizer* optimizer : model_->optimizers())
@@ -169,8 +172,9 @@ class Replica final : public Copies {
   /// it has a state that the others would visibly miss.
   [[gnu::cold]] static std::vector<std::uint8_t> save_or_skip(
       const torch::optim::Optimizer& optimizer, bool may_skip) {
+    std::vector<std::uint8_t> bytes;
     try {
-      return save_optimizer(optimizer);
+      bytes = save_optimizer(optimizer);
     } catch (const std::exception& error) {
       if (!may_skip || !optimizer.state().empty()) throw;
       const auto* own = dynamic_cast<const c10::Error*>(&error);
@@ -179,6 +183,12 @@ class Replica final : public Copies {
                  own != nullptr ? own->what_without_backtrace() : error.what());
       return {};
     }
+    if (optimizer.state().empty() || !is_empty_archive(bytes)) return bytes;
+    const char* const problem = " has a state, but saves nothing; override its save and load";
+    TORCH_CHECK(may_skip, type_of(optimizer), problem);
+    TORCH_WARN("gradwire: ", type_of(optimizer), problem,
+               ", or it is not copied to the other ranks");
+    return {};
   }
 
   /// It keeps LibTorch's backtrace out of the error that all ranks throw.

@@ -66,12 +66,7 @@ def read_file(file: Any) -> Bytes:
             content = fs.cat_file(path)
         _check_start(content[:_START_BYTES])
         return np.frombuffer(content, np.uint8)
-    if os.path.isdir(path):
-        if model := _core.trained_model_in(path):
-            return read_file(model)
-        hint = "name a .gw file in it, or read a version store with WeightSubscriber"
-        raise FileError(errno.EISDIR, f"{os.strerror(errno.EISDIR)}; {hint}", name_of(file))
-    with open(path, "rb") as opened:
+    with open(_open_model(path) if os.path.isdir(path) else path, "rb") as opened:
         status = os.fstat(opened.fileno())
         if not stat.S_ISREG(status.st_mode) or status.st_size == 0:
             return _read_stream(opened)
@@ -79,6 +74,17 @@ def read_file(file: Any) -> Bytes:
         mapped = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     _check_start(mapped[:_START_BYTES])
     return np.frombuffer(mapped, np.uint8)
+
+
+def _open_model(folder: str) -> int:
+    """A descriptor of the weights in a folder of save_checkpoint, which outlasts later saves."""
+    descriptor, warning = _core.open_trained_model(folder)
+    if descriptor < 0:
+        hint = warning or "name a .gw file in it, or read a version store with WeightSubscriber"
+        raise FileError(errno.EISDIR, f"{os.strerror(errno.EISDIR)}; {hint}", folder)
+    if warning:
+        warnings.warn(warning, stacklevel=4)
+    return descriptor
 
 
 def write_file(file: Any, data: memoryview, source: Any = None) -> None:

@@ -10,28 +10,44 @@
 namespace gradwire::mpi {
 namespace {
 
-/// A model of which the library sees only bytes.
-class ModelBytes final : public detail::Contents {
+/// The caller's bytes, and its weights if it has given them.
+class OwnModel final : public detail::Contents {
  public:
-  explicit ModelBytes(ByteSpan saved) : place_(place_for_saving(kModelBytesName, saved)) {}
-  explicit ModelBytes(Bytes* loaded)
-      : place_(place_for_loading(kModelBytesName, [loaded](ByteSpan bytes) {
-          loaded->assign(bytes.begin(), bytes.end());
-        })) {}
+  OwnModel(detail::Place bytes, std::optional<FlatBuffer> weights)
+      : bytes_(std::move(bytes)), weights_(weights) {}
 
-  detail::Inventory inventory() override { return {.weights = {place_}}; }
+  void use_layout(const training::host::Layout& layout) { layout_ = &layout; }
+
+  detail::Inventory inventory() override {
+    if (!weights_) return {.weights = {bytes_}};
+    layout_->check_buffer("weights", weights_->bytes());
+    detail::Inventory all{.schedulers = {bytes_}};  // The model's archive gets only the weights.
+    for (std::size_t i = 0; i < layout_->parameters().size(); ++i) {
+      const ParameterInfo& own = layout_->parameters()[i];
+      if (!own.is_trained) continue;
+      all.weights.push_back(
+          place_of_tensor(own.name, own.dtype, own.shape, layout_->part_of(weights_->bytes(), i)));
+    }
+    return all;
+  }
 
  private:
-  detail::Place place_;
+  detail::Place bytes_;
+  std::optional<FlatBuffer> weights_;
+  const training::host::Layout* layout_ = nullptr;
 };
 
 std::vector<detail::RunObject> objects_of(const std::vector<NamedAverager>& averagers,
-                                          std::deque<ModelBytes>& models, bool is_loading) {
+                                          std::deque<OwnModel>& models, bool is_loading) {
   std::vector<detail::RunObject> objects;
-  for (const auto& [name, averager, model] : averagers) {
-    if (model == nullptr) fail(ErrorKind::invalid_argument, "'{}': its model is null", name);
-    is_loading ? models.emplace_back(model) : models.emplace_back(ByteSpan(*model));
-    objects.push_back({.name = name, .averager = averager, .contents = &models.back()});
+  for (const NamedAverager& own : averagers) {
+    if (own.model == nullptr)
+      fail(ErrorKind::invalid_argument, "'{}': its model is null", own.name);
+    const auto take = [&own](ByteSpan bytes) { own.model->assign(bytes.begin(), bytes.end()); };
+    models.emplace_back(is_loading ? place_for_loading(kModelBytesName, take)
+                                   : place_for_saving(kModelBytesName, *own.model),
+                        own.weights);
+    objects.push_back({.name = own.name, .averager = own.averager, .contents = &models.back()});
   }
   return objects;
 }
@@ -86,26 +102,29 @@ void detail::Averager::identify_model(std::uint64_t number) {
 }
 
 void GradientAverager::save_checkpoint(const std::filesystem::path& folder,
-                                       std::span<const std::uint8_t> model) {
-  ModelBytes contents(model);
-  detail::Averager::save_objects(folder, {{.averager = this, .contents = &contents}}, 0);
+                                       std::span<const std::uint8_t> model,
+                                       std::optional<FlatBuffer> weights) {
+  OwnModel contents(place_for_saving(kModelBytesName, model), weights);
+  detail::Averager::save_objects(folder, {{.averager = this, .contents = &contents}}, std::nullopt);
 }
 
 std::optional<std::vector<std::uint8_t>> GradientAverager::load_checkpoint(
-    const std::filesystem::path& folder) {
+    const std::filesystem::path& folder, std::optional<FlatBuffer> weights) {
   Bytes model;
-  if (!mpi::load_checkpoint(folder, {{.name = {}, .averager = this, .model = &model}}))
+  if (!mpi::load_checkpoint(folder,
+                            {{.name = {}, .averager = this, .model = &model, .weights = weights}}))
     return std::nullopt;
   return model;
 }
 
 void save_checkpoint(const std::filesystem::path& folder, const std::vector<NamedAverager>& all) {
-  std::deque<ModelBytes> models;
-  detail::Averager::save_objects(folder, objects_of(all, models, /*is_loading=*/false), 0);
+  std::deque<OwnModel> models;
+  detail::Averager::save_objects(folder, objects_of(all, models, /*is_loading=*/false),
+                                 std::nullopt);
 }
 
 bool load_checkpoint(const std::filesystem::path& folder, const std::vector<NamedAverager>& all) {
-  std::deque<ModelBytes> models;
+  std::deque<OwnModel> models;
   return detail::Averager::load_objects(folder, objects_of(all, models, /*is_loading=*/true))
       .has_value();
 }
@@ -132,15 +151,18 @@ std::vector<RunMember> GradientAverager::State::members_of(
     member.name = object.name;
     member.contents = object.contents;
     member.left = object.left;
+    if (auto* own = dynamic_cast<OwnModel*>(object.contents)) own->use_layout(state.layout());
   }
   return members;
 }
 
 void detail::Averager::save_objects(const std::filesystem::path& folder,
-                                    const std::vector<RunObject>& objects, std::uint64_t step) {
+                                    const std::vector<RunObject>& objects,
+                                    std::optional<std::uint64_t> step) {
   const char* const call = "save_checkpoint";
   const std::vector<RunMember> members = State::members_of(objects, call);
-  save_run(objects[0].averager->state_->ranks(call), folder, step, members);
+  save_run(objects[0].averager->state_->ranks(call), folder,
+           step.value_or(members[0].method->steps()), members);
 }
 
 std::optional<std::uint64_t> detail::Averager::load_objects(const std::filesystem::path& folder,

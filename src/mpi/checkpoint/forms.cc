@@ -5,7 +5,7 @@
 #include <memory>
 
 #include "base/fail.h"
-#include "gradwire/frame.h"
+#include "store/run_reader.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -100,12 +100,19 @@ Bytes Form::of(DType dtype, std::span<const std::uint64_t> shape) {
   return bytes;
 }
 
+detail::Place place_of_tensor(std::string name, DType dtype, std::span<const std::uint64_t> shape,
+                              std::span<std::uint8_t> values) {
+  const auto open = [values, form = std::make_shared<Bytes>(Form::of(dtype, shape))](auto) {
+    return detail::HostValues{.form = *form, .values = values, .assign = [](auto, auto) {}};
+  };
+  const std::vector<std::int64_t> sizes(shape.begin(), shape.end());
+  return {.name = std::move(name), .open = open, .shape = sizes, .dtype = dtype};
+}
+
 detail::Place place_for_saving(std::string name, ByteSpan bytes) {
-  const auto form = std::make_shared<Bytes>(Form::of(DType::u8, std::array{bytes.size()}));
   // NOLINTNEXTLINE(*-const-cast): saving only reads them
   const std::span values(const_cast<std::uint8_t*>(bytes.data()), bytes.size());
-  const auto open = [=](auto) { return detail::HostValues{.form = *form, .values = values}; };
-  return {.name = std::move(name), .open = open};
+  return place_of_tensor(std::move(name), DType::u8, std::array{bytes.size()}, values);
 }
 
 detail::Place place_for_loading(std::string name, std::function<void(ByteSpan)> take) {
@@ -116,11 +123,17 @@ detail::Place place_for_loading(std::string name, std::function<void(ByteSpan)> 
 
 /// An archive begins with its size, and a mounted bucket takes only sequential writes. So the
 /// tensors are coded twice, which at level 0 takes far less time than writing them.
-void write_archive(std::span<const detail::Place> places, const ByteSink& sink) {
+std::uint64_t write_archive(std::span<const detail::Place> places, const ByteSink& sink) {
   const Bytes front = encode_places(places, [](ByteSpan /*piece*/) {});
   sink(front);
-  if (encode_places(places, sink) != front)
+  RunningHash hash;
+  const auto hash_and_write = [&](ByteSpan piece) {
+    runs::hash_checksums(piece, hash);
+    sink(piece);
+  };
+  if (encode_places(places, hash_and_write) != front)
     fail(ErrorKind::invalid_argument, "another thread has changed a tensor while it was saved");
+  return hash.digest();
 }
 
 }  // namespace gradwire::mpi

@@ -23,12 +23,16 @@ struct Form {
   std::optional<DType> dtype;  ///< It is set if that and the shape describe the tensor.
 };
 
+/// Returns a place for a dense tensor in host memory, which loading overwrites but cannot cast.
+detail::Place place_of_tensor(std::string name, DType dtype, std::span<const std::uint64_t> shape,
+                              std::span<std::uint8_t> values);
 /// Returns a place for bytes, which must outlive it.
 detail::Place place_for_saving(std::string name, ByteSpan bytes);
 /// `take` gets bytes of any size.
 detail::Place place_for_loading(std::string name, std::function<void(ByteSpan)> take);
 
 /// Writes an archive from its first byte to its last, with one tensor in memory at a time.
-void write_archive(std::span<const detail::Place> places, const ByteSink& sink);
+/// Returns its hash for Index::model_hash.
+std::uint64_t write_archive(std::span<const detail::Place> places, const ByteSink& sink);
 
 }  // namespace gradwire::mpi

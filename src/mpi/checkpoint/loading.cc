@@ -7,7 +7,6 @@
 #include "methods/inheritance.h"
 #include "mpi/checkpoint/loading_plan.h"
 #include "mpi/control/other_calls.h"
-#include "mpi/transport/reserve.h"
 
 namespace gradwire::mpi {
 namespace {
@@ -27,50 +26,69 @@ std::size_t number_of_object(const runs::Index& index, const std::string& name) 
        names == std::vector{std::string()} ? "no name" : "one of these names");
 }
 
+void ignore_errors(const std::function<void()>& work) try {
+  work();
+} catch (...) {  // NOLINT(*-empty-catch)
+}
+
 class RunLoader {
  public:
   RunLoader(Membership& ranks, std::filesystem::path folder, std::span<const RunMember> members)
       : ranks_(&ranks), folder_(std::move(folder)), members_(members) {}
 
-  std::optional<std::uint64_t> load() {
+  /// Reads and checks all without changing anything. Returns false if there is no checkpoint.
+  bool prepare() {
     Bytes outline;
     together([&] {
-      if (ranks_->rank() == 0) stored_ = open_run(folder_);
-      if (stored_) outline = stored_->outline.bytes();
+      if (ranks_->rank() == 0) stored_ = open_run(folder_, warning_);
+      if (stored_) outline = stored_->outline.bytes(), held_ = std::move(stored_->held);
     });
     outline = broadcast_any_bytes(*ranks_, kLoadCall, std::move(outline), 0);
-    if (outline.empty()) return std::nullopt;
-    all_read_ = find_same(outline);
-    std::vector<std::size_t> numbers;
-    std::deque<LoadingPlan> plans;
+    if (outline.empty()) {
+      check_folder(*ranks_, kLoadCall, folder_, members_);
+      members_[0].method->advice().warn(warning_);
+      return false;
+    }
     ranks_->agree(kLoadCall, [&] {
       outline_ = RunOutline::parse(outline);
       std::string text;
       for (const RunMember& member : members_) {
-        numbers.push_back(number_of_object(outline_.index, member.name));
-        plans.emplace_back(outline_, outline_.index.objects[numbers.back()], member);
-        text += formatted("{} tensors of '{}'\n", plans.back().needed().size(), member.name);
+        saved_.push_back(number_of_object(outline_.index, member.name));
+        plans_.emplace_back(outline_, outline_.index.objects[saved_.back()], member);
+        text += formatted("{} tensors of '{}'\n", plans_.back().needed().size(), member.name);
       }
       return text;
     });
-    together([&] {
-      for (const LoadingPlan& plan : plans) verify(plan.needed());
-    });
-    std::vector<training::host::LoadedState> states;
-    states.reserve(members_.size());
+    all_read_ = find_same(outline);
     for (std::size_t k = 0; k < members_.size(); ++k)
-      states.push_back(read_state(*members_[k].method, numbers[k]));
+      states_.push_back(read_state(*members_[k].method, saved_[k]));
+    together([&] {
+      for (const LoadingPlan& plan : plans_) verify(plan.needed());
+    });
+    return true;
+  }
 
+  /// Tells whether another job's save has removed the checkpoint that `prepare` has found.
+  bool is_replaced() {
+    return 0 != ranks_->gather(kLoadCall, [&](std::uint64_t& is_gone) {
+      is_gone =
+          stored_ && !outline_.is_first_format && !std::filesystem::exists(files().model()) ? 1 : 0;
+      return "";
+    })[0];
+  }
+
+  std::uint64_t load() {
+    load_programs_parts();
+    members_[0].method->advice().warn(warning_);
     for (std::size_t k = 0; k < members_.size(); ++k) {
       std::vector<Delivery> deliveries;
       together([&] {
-        members_[k].method->resume(std::move(states[k]));
-        deliveries = plans[k].begin();
+        members_[k].method->resume(std::move(states_[k]));
+        deliveries = plans_[k].begin();
       });
       for (std::span<const Delivery> rest = deliveries; !rest.empty();)
         rest = rest.subspan(deliver_some(rest));
       members_[k].record->loaded.emplace(outline_.index.stamp, members_[k].name);
-      together([&] { restore_own(*members_[k].record, outline_.index.objects[numbers[k]]); });
     }
     return outline_.index.step;
   }
@@ -82,13 +100,12 @@ class RunLoader {
     });
   }
 
+  runs::Generation files() const { return {.folder = folder_, .number = outline_.generation}; }
+
   /// Tells whether every rank sees rank 0's checkpoint. Reading it is faster than a broadcast.
   bool find_same(const Bytes& outline) {
     const std::vector<std::uint64_t> sees = ranks_->gather(kLoadCall, [&](std::uint64_t& found) {
-      try {
-        if (!stored_) stored_ = open_run(folder_);
-      } catch (const std::exception&) {  // NOLINT(*-empty-catch): it need not see any
-      }
+      if (!stored_) ignore_errors([&] { stored_ = open_run(runs::Checkpoint(files())); });
       // Only the second format has a stamp that tells two checkpoints apart.
       found = stored_ && !stored_->outline.is_first_format && stored_->outline.bytes() == outline
                   ? 1
@@ -108,7 +125,7 @@ class RunLoader {
     // NOLINTNEXTLINE(*-avoid-c-arrays): it need not be cleared
     const auto scratch = std::make_unique_for_overwrite<std::uint8_t[]>(largest);
     for (const std::size_t i : numbers)
-      stored_->read(i, {scratch.get(), outline_.tensors[i].bytes});
+      stored_->readers[i]({scratch.get(), outline_.tensors[i].bytes});
   }
 
   training::host::LoadedState read_state(training::host::TrainingMethod& method,
@@ -118,38 +135,32 @@ class RunLoader {
       return outline_.state_path(folder_, number, rank);
     };
     const bool was_lossy = !saved.state_hashes.empty();
-    const bool has_files = 0 != ranks_->gather(kLoadCall, [&](std::uint64_t& found) {
-      for (std::size_t rank = 0;
-           ranks_->rank() == 0 && rank < saved.state_hashes.size() && found == 0; ++rank)
-        found = std::filesystem::exists(path_of(rank)) ? 1 : 0;
-      return "";
-    })[0];
     const training::host::SavedJob job{
         .ranks = static_cast<unsigned>(saved.state_hashes.size()),
         .read =
             [&](unsigned rank) {
-              const auto file = runs::open_state(path_of(rank), saved.state_hashes[rank]);
+              const auto file = held_.map_state(path_of(rank), saved.state_hashes[rank]);
               return training::host::SavedRank{.bytes = file->bytes(), .owner = file};
             },
     };
     return read_together(*ranks_, kLoadCall, [&] {
       try {
-        if (has_files && method.is_lossy()) {
+        if (was_lossy && method.is_lossy()) {
+          // Merging takes long, and another job may save meanwhile.
+          for (unsigned rank = 0; job.ranks != ranks_->size() && rank < job.ranks; ++rank)
+            held_.hold(path_of(rank));
           const std::vector<std::uint32_t>& nodes = ranks_->channel().communicator().nodes();
           if (auto kept = method.read_what_fits(job, ranks_->rank(), nodes))
             return std::move(*kept);
         }
-      } catch (const std::exception&) {
-        const Error error = current_error();
-        fail(error.kind(), "{}; to go on without residuals, remove the folder's .gwav files",
+      } catch (const Error& error) {
+        if (error.kind() != ErrorKind::corrupt) throw;
+        fail(error.kind(), "{}; to go on without residuals, load and save under a lossless spec",
              error.what());
       }
       training::host::LoadedState afresh = method.afresh(saved.steps);
-      if (was_lossy && method.is_lossy() && !has_files) {
-        afresh.warning = "the checkpoint's .gwav files are gone, so the method starts afresh";
-      } else if (was_lossy || method.is_lossy()) {
+      if (was_lossy || method.is_lossy())
         afresh.warning = lossy::afresh_warning(saved.spec, method.spec().text);
-      }
       return afresh;
     });
   }
@@ -167,7 +178,7 @@ class RunLoader {
         const bool fits =
             std::ranges::equal(host.form, tensor.form) && host.values.size() == tensor.bytes;
         parts.emplace_back(fits ? host.values : std::span(others.emplace_back(tensor.bytes)));
-        if (stored_) stored_->read(number, parts.back().bytes());
+        if (stored_) stored_->readers[number](parts.back().bytes());
         bytes += tensor.bytes;
       }
     });
@@ -179,12 +190,50 @@ class RunLoader {
     return parts.size();
   }
 
-  void restore_own(const RunRecord& record, const runs::ObjectIndex& saved) const {
-    if (ranks_->rank() >= saved.rank_states.size()) return;
-    const std::vector<std::string>& texts = saved.rank_states[ranks_->rank()];
-    for (const RankState& state : record.rank_states)
-      for (std::size_t i = 0; i + 1 < texts.size(); i += 2)
-        if (texts[i] == state.name) state.load(texts[i + 1]);
+  /// The program's own code may refuse its bytes. So it runs first, and after an error on any rank
+  /// it gets back what it had.
+  void load_programs_parts() {
+    try {
+      for (std::size_t k = 0; k < members_.size(); ++k) {
+        for (const auto& entry : plans_[k].opaque()) {
+          const detail::HeldOptimizer& own = entry.second;
+          const auto take = [&](ByteSpan bytes) {
+            load_revocably([&] { return own.save(/*may_skip=*/false); }, own.load, bytes);
+          };
+          deliver_some(std::array{Delivery(entry.first, place_for_loading({}, take))});
+        }
+        together([&] { load_rank_states(*members_[k].record, outline_.index.objects[saved_[k]]); });
+      }
+    } catch (...) {
+      for (; !undo_.empty(); undo_.pop_back()) ignore_errors(undo_.back());
+      throw;
+    }
+    undo_.clear();
+  }
+
+  /// What cannot be saved before the first step must still load.
+  void load_revocably(const auto& save, const auto& load, const auto& bytes) {
+    ignore_errors([&] { undo_.emplace_back([load, before = save()] { load(before); }); });
+    load(bytes);
+  }
+
+  void load_rank_states(const RunRecord& record, const runs::ObjectIndex& saved) {
+    if (ranks_->rank() > 0 && ranks_->rank() >= saved.rank_states.size()) return;
+    const auto texts = saved.rank_states.empty() ? std::span<const std::string>()
+                                                 : saved.rank_states[ranks_->rank()];
+    for (const RankState& state : record.rank_states) {
+      std::size_t i = 0;
+      while (i + 1 < texts.size() && texts[i] != state.name) i += 2;
+      if (i + 1 < texts.size()) {
+        load_revocably(state.save, state.load, texts[i + 1]);
+      } else if (!state.name.starts_with("generator") ||
+                 state.name.find(':') == std::string::npos) {
+        // Random generators come and go with the devices.
+        warning_ +=
+            formatted("{}the checkpoint has no RankState '{}', so it keeps its present state",
+                      warning_.empty() ? "" : "\n", state.name);
+      }
+    }
   }
 
   Membership* ranks_;
@@ -193,13 +242,30 @@ class RunLoader {
   std::optional<StoredRun> stored_;  ///< Rank 0 has it, and the others if all read.
   bool all_read_ = false;
   RunOutline outline_;
+  runs::HeldFiles held_;
+  std::string warning_;  ///< It has a line for each.
+  std::vector<std::function<void()>> undo_;
+  // These have an entry for each member.
+  std::vector<std::size_t> saved_;  ///< This is its number among the checkpoint's objects.
+  std::deque<LoadingPlan> plans_;
+  std::vector<training::host::LoadedState> states_;
 };
 
 }  // namespace
 
 std::optional<std::uint64_t> load_run(Membership& ranks, const std::filesystem::path& folder,
                                       std::span<const RunMember> members) {
-  return RunLoader(ranks, folder, members).load();
+  for (int attempt = 1;; ++attempt) {
+    RunLoader loader(ranks, folder, members);
+    try {
+      if (!loader.prepare()) return std::nullopt;
+    } catch (const Error& error) {
+      const bool is_of_file = error.kind() == ErrorKind::corrupt || error.kind() == ErrorKind::io;
+      if (is_of_file && attempt < runs::kAttempts && loader.is_replaced()) continue;
+      throw;
+    }
+    return loader.load();
+  }
 }
 
 training::host::LoadedState read_together(

@@ -87,6 +87,10 @@ void LoadingPlan::match_model() {
              "shape, and replace the layer afterwards",
              member_->prefix() + place.name, joined(*place.shape, ", "), joined(form.shape, ", "));
       }
+      if (place.dtype && place.dtype != form.dtype) {
+        fail(ErrorKind::invalid_argument, "'{}' has the dtype {}, but was saved with another",
+             member_->prefix() + place.name, dtype_name(*place.dtype));
+      }
       add(*number, place);
     }
   }
@@ -136,7 +140,8 @@ void LoadingPlan::match_optimizer(std::size_t k) {
            "this checkpoint's {} loads only with the weights and groups that it had; {}", own.kind,
            kWithoutOptimizer);
     }
-    add(*number, place_for_loading(name, own.load));
+    needed_.push_back(*number);
+    opaque_.emplace_back(*number, own);
     return;
   }
   match_options(own, j);

@@ -19,7 +19,9 @@ class LoadingPlan {
 
   /// Returns the numbers of all stored tensors that it may load.
   const std::vector<std::size_t>& needed() const noexcept { return needed_; }
-  /// Gives the optimizers new states, which the deliveries must then fill.
+  /// Returns the optimizers that load themselves, each after the number of its stored bytes.
+  const auto& opaque() const noexcept { return opaque_; }
+  /// Gives the other optimizers new states, which the deliveries must then fill.
   std::vector<Delivery> begin();
 
  private:
@@ -38,6 +40,7 @@ class LoadingPlan {
   std::map<std::pair<bool, std::string>, std::size_t> stored_;
   std::vector<std::size_t> needed_;
   std::vector<Delivery> deliveries_;
+  std::vector<std::pair<std::size_t, detail::HeldOptimizer>> opaque_;
   std::vector<std::pair<std::string, detail::HeldWeight>> states_;  ///< Each has its prefix.
   std::vector<std::string> warnings_;
 };

@@ -39,6 +39,9 @@ void save_run(Membership& ranks, const std::filesystem::path& folder, std::uint6
               std::span<const RunMember> members);
 /// This is the part of a rank that has joined with these averagers, given its briefing.
 void follow_save(Membership& ranks, ByteSpan details, std::span<const RunMember> joined);
+/// Throws Error(io) unless these objects could save into the folder, which it does not create.
+void check_folder(Membership& ranks, const char* call, const std::filesystem::path& folder,
+                  std::span<const RunMember> members);
 /// Returns the step. It changes nothing unless the checkpoint is whole and fits.
 std::optional<std::uint64_t> load_run(Membership& ranks, const std::filesystem::path& folder,
                                       std::span<const RunMember> members);

@@ -1,4 +1,4 @@
-// save_run and follow_save of run.h.
+// save_run, follow_save and check_folder of run.h.
 #include <atomic>
 #include <deque>
 #include <fcntl.h>
@@ -46,6 +46,15 @@ void write_new_file(const fs::path& path, const fs::path& like, const ByteSource
   write(buffer);
   if ((::fsync(file.get()) != 0 && !staging::is_unsupported(errno)) || ::close(file.release()) != 0)
     staging::fail_to_write(path, errno);
+}
+
+/// Rank 0 calls it for a file that another rank has written.
+void check_shared(const fs::path& file, std::size_t rank, const fs::path& folder) {
+  if (staging::status_of(file)) return;
+  fail(ErrorKind::io,
+       "what rank {} writes to {} does not reach rank 0; under a lossy spec, all ranks must share "
+       "that folder",
+       rank, folder.string());
 }
 
 /// Throws if these objects would destroy the checkpoint of another.
@@ -119,7 +128,8 @@ class RunSaver {
       write_states();
       write_archives();
     } catch (const Error&) {
-      if (ranks_->rank() == 0) runs::remove_others(files_.folder, previous_, false);
+      if (ranks_->rank() == 0)
+        runs::remove_generations(files_.folder, [&](auto own) { return own == files_.number; });
       throw;
     }
     together([&] {
@@ -142,15 +152,8 @@ class RunSaver {
         fail(ErrorKind::invalid_argument, "it has joined without one of the objects; use join_all");
       if (ranks_->rank() != 0) return;
       fs::create_directories(files_.folder);
-      if (const auto found = runs::find_checkpoint(files_.folder)) previous_ = found->number;
-      std::optional<StoredRun> stored;
-      try {
-        stored = open_run(files_.folder);
-      } catch (const std::exception&) {  // NOLINT(*-empty-catch): a damaged one may be replaced
-      }
-      if (stored) check_successors(stored->outline.index, members_, files_.folder);
-      runs::remove_others(files_.folder, previous_, /*first_format=*/false);
-      ByteWriter(own).u64(previous_ ? *previous_ + 1 : 0);
+      begin_generation();
+      ByteWriter(own).u64(files_.number);
       ByteWriter(own).u64(next_stamp());
       for (const RunMember& member : members_) ByteWriter(own).u64(member.record->writer);
     });
@@ -165,9 +168,33 @@ class RunSaver {
       object.spec = member.method->spec().text;
       object.steps = member.method->steps();
     }
-    like_ = files_.number == 0
-                ? files_.folder / runs::kFirstIndexName
-                : runs::Generation{.folder = files_.folder, .number = files_.number - 1}.model();
+    like_ = previous_file();
+  }
+
+  void begin_generation() {
+    std::optional<StoredRun> stored;
+    try {
+      std::string warning;
+      stored = open_run(files_.folder, warning);
+      const bool is_kept = stored && !stored->outline.is_first_format;
+      if (stored) check_successors(stored->outline.index, members_, files_.folder);
+      runs::remove_generations(
+          files_.folder, [&](auto own) { return !is_kept || own != stored->outline.generation; });
+    } catch (const std::exception&) {
+      if (stored) throw;  // One that cannot be read is replaced, but only by a whole one.
+    }
+    const runs::Listing left = runs::list_generations(files_.folder);
+    files_.number = left.empty() ? 1 : left.begin()->first + 1;
+    write_new_file(files_.unfinished(), previous_file(), [](const ByteSink& sink) {
+      sink(bytes_of(std::string_view("This save is running, or was killed.\n")));
+    });
+  }
+
+  fs::path previous_file() const {
+    const fs::path model =
+        runs::Generation{.folder = files_.folder, .number = files_.number - 1}.model();
+    std::error_code error;
+    return fs::exists(model, error) ? model : files_.folder / runs::kFirstIndexName;
   }
 
   /// Ranks that have joined would otherwise learn only in the next step what became of the last.
@@ -234,25 +261,20 @@ class RunSaver {
       if (ranks_->rank() != leader_) return;
       for (std::size_t k = 0; k < members_.size(); ++k)
         list_tensors(members_[k], index_.objects[k], model, training, held);
-      training.push_back(place_for_saving(runs::kIndexTensor, held.emplace_back(index_.bytes())));
     });
-    write_leaders_file(files_.model(), [&](const ByteSink& out) { write_archive(model, out); });
-    write_leaders_file(files_.training(),
-                       [&](const ByteSink& out) { write_archive(training, out); });
+    write_leaders_file(files_.model(),
+                       [&](const ByteSink& out) { index_.model_hash = write_archive(model, out); });
+    write_leaders_file(files_.training(), [&](const ByteSink& out) {
+      training.push_back(place_for_saving(runs::kIndexTensor, held.emplace_back(index_.bytes())));
+      write_archive(training, out);
+    });
   }
 
   void check_shared_folder() const {
     staging::flush_folder(files_.folder);
-    for (std::size_t k = 0; k < members_.size(); ++k) {
-      for (std::size_t rank = 0; rank < index_.objects[k].state_hashes.size(); ++rank) {
-        if (staging::status_of(files_.state(k, rank))) continue;
-        fail(
-            ErrorKind::io,
-            "the residuals of rank {} are not in {}; under a lossy spec, all ranks must share that "
-            "folder",
-            rank, files_.folder.string());
-      }
-    }
+    for (std::size_t k = 0; k < members_.size(); ++k)
+      for (std::size_t rank = 0; rank < index_.objects[k].state_hashes.size(); ++rank)
+        check_shared(files_.state(k, rank), rank, files_.folder);
   }
 
   /// If rank 0 has joined, its model is out of date, but no other rank may see its disk.
@@ -291,16 +313,11 @@ class RunSaver {
   }
 
   void publish() const {
-    try {
-      staging::flush_folder(files_.folder);
-      write_new_file(files_.mark(), like_, [](const ByteSink& /*sink*/) {});
-      staging::flush_folder(files_.folder);
-    } catch (const std::exception&) {
-      std::error_code ignored;
-      fs::remove(files_.mark(), ignored);  // A mount may show a file that it has failed to upload.
-      throw;
-    }
-    runs::remove_others(files_.folder, files_.number, /*first_format=*/true);
+    staging::flush_folder(files_.folder);
+    std::error_code ignored;
+    fs::remove(files_.unfinished(), ignored);
+    runs::remove_generations(files_.folder, [&](auto own) { return own != files_.number; });
+    runs::remove_first_format(files_.folder);
   }
 
   Membership* ranks_;
@@ -308,7 +325,6 @@ class RunSaver {
   unsigned leader_;
   bool has_followers_;
   runs::Generation files_;
-  std::optional<std::uint64_t> previous_;  ///< Only rank 0 knows it.
   fs::path like_;
   runs::Index index_;
 };
@@ -339,6 +355,37 @@ std::uint64_t next_stamp() {
     return std::uniform_int_distribution<std::uint64_t>(1, std::uint64_t{1} << 62U)(random);
   }();
   return ++last;
+}
+
+// The probes lie in the nearest folder that exists, and their names stand for the rest of the path.
+void check_folder(Membership& ranks, const char* call, const fs::path& folder,
+                  std::span<const RunMember> members) {
+  fs::path parent = "." / folder;
+  const std::uint64_t missing = ranks.gather(call, [&](std::uint64_t& count) {
+    for (fs::path path = parent; ranks.rank() == 0 && !fs::exists(path); path = path.parent_path())
+      ++count;
+    return "";
+  })[0];
+  std::string name = formatted(".gradwire-probe-{:x}", members[0].record->id);
+  for (std::uint64_t i = 0; i < missing; ++i, parent = parent.parent_path())
+    name += formatted("-{:x}", static_cast<std::uint16_t>(fs::hash_value(parent.filename())));
+  const auto probe = [&](unsigned rank) { return parent / formatted("{}-{}", name, rank); };
+  const auto is_lossy = [](const RunMember& own) { return own.method->is_lossy(); };
+  const unsigned writers = std::ranges::any_of(members, is_lossy) ? ranks.size() : 1;
+  const fs::path own = probe(ranks.rank());
+  const std::unique_ptr<const char, int (*)(const char*)> remover(own.c_str(), &::unlink);
+  ranks.agree(call, [&] {
+    if (ranks.rank() >= writers) return "";
+    fs::create_directories(parent);  // Another host may not see a new folder yet.
+    runs::naming_file(folder, [&] { write_new_file(own, {}, [](const ByteSink& /*sink*/) {}); });
+    return "";
+  });
+  ranks.agree(call, [&] {
+    if (ranks.rank() == 0 && writers > 1) staging::flush_folder(parent);
+    for (unsigned rank = 1; ranks.rank() == 0 && rank < writers; ++rank)
+      check_shared(probe(rank), rank, folder);
+    return "";
+  });
 }
 
 void save_run(Membership& ranks, const fs::path& folder, std::uint64_t step,

@@ -16,27 +16,14 @@ namespace {
 
 namespace fs = std::filesystem;
 
-template <typename Work>
-auto naming_file(const fs::path& path, const Work& work) {
-  try {
-    return work();
-  } catch (const Error& error) {
-    fail(error.kind(), "{}: {}", path.string(), error.what());
-  }
-}
-
-using TensorReaders = std::vector<std::function<void(std::span<std::uint8_t>)>>;
-
-void list_archive(const fs::path& path, bool is_of_model, RunOutline& outline,
+void list_archive(const runs::Archive& own, bool is_of_model, RunOutline& outline,
                   TensorReaders& readers) {
-  const auto file = std::make_shared<const Mapping>(path);
-  const auto archive = std::make_shared<const ArchiveReader>(file->bytes());
+  const auto& archive = own.reader;
   Bytes form;
-  for (std::size_t i = 0; i < archive->size(); ++i, release_pages(file->bytes())) {
+  for (std::size_t i = 0; i < archive->size(); ++i, release_pages(own.file->bytes())) {
     const std::string& name = archive->name(i);
-    if (!is_of_model && name == runs::kIndexTensor) {
-      outline.index = runs::Index::parse(archive->tensor(i).data);
-    } else if (name.ends_with(kFormSuffix)) {
+    if (!is_of_model && name == runs::kIndexTensor) continue;
+    if (name.ends_with(kFormSuffix)) {
       form = archive->tensor(i).data;
     } else {
       const Tensor header = archive->header(i);
@@ -49,9 +36,9 @@ void list_archive(const fs::path& path, bool is_of_model, RunOutline& outline,
           .form = std::exchange(form, {}),
           .bytes = bytes,
       });
-      readers.emplace_back([=](std::span<std::uint8_t> out) {
-        naming_file(path, [&] { archive->tensor_into(i, out); });
-        release_pages(file->bytes());
+      readers.emplace_back([own, i](std::span<std::uint8_t> out) {
+        runs::naming_file(own.path, [&] { own.reader->tensor_into(i, out); });
+        release_pages(own.file->bytes());
       });
     }
   }
@@ -109,7 +96,7 @@ void list_first_format(const fs::path& folder, RunOutline& outline, TensorReader
 
   object.spec = "lossless";
   if (const fs::path path = outline.state_path(folder, 0, 0); fs::exists(path)) {
-    const auto state = runs::open_state(path, object.state_hashes.at(0));
+    const auto state = runs::HeldFiles().map_state(path, object.state_hashes.at(0));
     const training::host::SavedAverager saved =
         training::host::SavedAverager::parse(state->bytes());
     object.steps = saved.steps.value_or(0);
@@ -168,7 +155,7 @@ RunOutline RunOutline::parse(ByteSpan bytes) {
   return outline;
 }
 
-std::optional<StoredRun> open_run(const fs::path& folder) {
+std::optional<StoredRun> open_run(const fs::path& folder, std::string& warning) {
   fs::path existing = folder;
   while (existing.has_relative_path() && !fs::exists(fs::symlink_status(existing)))
     existing = existing.parent_path();
@@ -178,27 +165,28 @@ std::optional<StoredRun> open_run(const fs::path& folder) {
   }
   // Each save deletes the files of the one before, so a path that once was a file may be missing.
   if (runs::is_own_file(folder) && !fs::exists(folder) &&
-      runs::find_checkpoint(fs::absolute(folder).parent_path())) {
+      runs::find_checkpoint(fs::absolute(folder).parent_path()).checkpoint) {
     fail(ErrorKind::io, "{} is missing, but its folder has a checkpoint; pass that folder",
          folder.string());
   }
-  RunOutline outline;
-  TensorReaders readers;
-  if (const std::optional<runs::Generation> found = runs::find_checkpoint(folder)) {
-    outline.generation = found->number;
-    for (const fs::path& path : {found->model(), found->training()})
-      naming_file(path, [&] { list_archive(path, path == found->model(), outline, readers); });
-  } else if (const fs::path path = folder / runs::kFirstIndexName;
-             fs::exists(fs::symlink_status(path))) {
-    naming_file(path, [&] { list_first_format(folder, outline, readers); });
-  } else {
-    return std::nullopt;
-  }
-  return StoredRun{
-      .outline = std::move(outline),
-      .read = [readers = std::move(readers)](std::size_t number,
-                                             auto out) { readers[number](out); },
-  };
+  runs::Search found = runs::find_checkpoint(folder);
+  warning = found.warning;
+  if (found.checkpoint) return open_run(std::move(*found.checkpoint));
+  const fs::path path = folder / runs::kFirstIndexName;
+  if (!fs::exists(fs::symlink_status(path))) return std::nullopt;
+  StoredRun run;
+  runs::naming_file(path, [&] { list_first_format(folder, run.outline, run.readers); });
+  return run;
+}
+
+StoredRun open_run(runs::Checkpoint checkpoint) {
+  StoredRun run{.outline = {}, .readers = {}, .held = std::move(checkpoint.held)};
+  run.outline.generation = checkpoint.files.number;
+  run.outline.index = std::move(checkpoint.index);
+  for (const runs::Archive* own : {&checkpoint.model, &checkpoint.training})
+    runs::naming_file(
+        own->path, [&] { list_archive(*own, own == &checkpoint.model, run.outline, run.readers); });
+  return run;
 }
 
 }  // namespace gradwire::mpi

@@ -4,7 +4,7 @@
 #include <functional>
 
 #include "base/bytes.h"
-#include "store/run_folder.h"
+#include "store/run_reader.h"
 
 namespace gradwire::mpi {
 
@@ -42,14 +42,18 @@ struct RunOutline {
   std::vector<StoredTensor> tensors;
 };
 
+/// Each verifies a tensor, and writes its bytes.
+using TensorReaders = std::vector<std::function<void(std::span<std::uint8_t>)>>;
+
 struct StoredRun {
   RunOutline outline;
-  /// Verifies a tensor, and writes its bytes.
-  std::function<void(std::size_t number, std::span<std::uint8_t>)> read;
+  TensorReaders readers;
+  runs::HeldFiles held;
 };
 
 /// Returns nothing if the folder is missing or has no checkpoint. Throws Error(io) if the path is
-/// that of anything else.
-std::optional<StoredRun> open_run(const std::filesystem::path& folder);
+/// that of anything else. `warning` gets what it has passed over.
+std::optional<StoredRun> open_run(const std::filesystem::path& folder, std::string& warning);
+StoredRun open_run(runs::Checkpoint checkpoint);
 
 }  // namespace gradwire::mpi
