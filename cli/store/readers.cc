@@ -30,7 +30,12 @@ std::string readers_text(const Rights& rights) {
 void check_readers(FolderStore& store, const Access& sources) {
   const std::optional<Rights> rights = rights_of(store);
   if (!rights) return;
-  const std::optional<std::string> source = sources.beyond(store.folder()).closed_source(*rights);
+  // Only those who may enter all folders around the store can read it.
+  Access rest = sources;
+  for (auto folder = std::filesystem::canonical(store.folder()); folder.has_relative_path();
+       folder = folder.parent_path())
+    rest = rest.beyond(folder);
+  const std::optional<std::string> source = rest.closed_source(*rights);
   if (!source) return;
   const std::optional<std::string> first = store.read(kFirstReadersName);
   if (first && first != readers_text(*rights)) return;

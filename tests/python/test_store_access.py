@@ -9,6 +9,7 @@ import shutil
 import stat
 import struct
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,6 +21,13 @@ from fsspec.implementations.dirfs import DirFileSystem
 from weight_versions import VERSIONS, publish_all, tiny
 
 USER, TEAM = 1001, 2001
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """That of pytest lies in a private folder, which makes every store private."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as path:
+        yield Path(path)
 
 
 @pytest.fixture(autouse=True)
@@ -119,6 +127,19 @@ def test_each_remedy_for_a_refused_source_works(remedy: str) -> None:
     run("delta", "--chain", "store", "new")
     run("verify", "store")
     assert ("00000001.delta.gw" in open_files("store")) == (remedy != "close the store")
+
+
+@pytest.mark.parametrize("store", ["home/runs/store", "link/store"])
+def test_a_store_inside_a_private_folder_is_private(store: str) -> None:
+    Path("home/runs").mkdir(parents=True)
+    Path("link").symlink_to("home/runs")
+    run("delta", "--chain", store, "old")
+    close("new/model.safetensors")
+    run("delta", "--chain", store, "new", code=2, warns="not publishing")
+    close("home")
+    run("delta", "--chain", store, "new")
+    run("checkout", store, "-o", "served/")
+    assert Path("served/model.safetensors").read_bytes() == model(VERSIONS[1])
 
 
 def test_a_private_store_updates_a_folder_as_save_pretrained_leaves_it() -> None:
