@@ -67,7 +67,7 @@ class Averager;
 }
 
 struct Joiner {
-  GradientAverager* averager;
+  GradientAverager* averager = nullptr;
   FlatBuffer gradients;
 };
 

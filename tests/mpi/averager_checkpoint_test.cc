@@ -420,7 +420,7 @@ TEST_F(AveragerCheckpoint, ACopyThatStopsAfterAnyFileGivesOneWholeSaveOrAnError)
     ASSERT_EQ(files.size(), 2 + world_size());
     CountingJob resumed(MPI_COMM_WORLD);
     const fs::path target = folder() / "target";
-    do {
+    for (bool has_order = true; has_order; has_order = std::ranges::next_permutation(files).found) {
       on_rank_0([&] { fs::remove_all(target), fs::copy(folder() / copy.over, target); });
       for (const fs::path& file : files) {
         SCOPED_TRACE(file.string() + " over " + copy.over);
@@ -434,7 +434,7 @@ TEST_F(AveragerCheckpoint, ACopyThatStopsAfterAnyFileGivesOneWholeSaveOrAnError)
         EXPECT_EQ(resumed.position, expected);
         EXPECT_EQ(resumed.averager.save(), residuals.at(static_cast<std::size_t>(expected)));
       }
-    } while (std::ranges::next_permutation(files).found);
+    }
     const std::string warnings = warnings_of(resumed.averager);
     EXPECT_EQ(warnings.find("is passed over") != std::string::npos, copy.steps_until_whole > 0);
   }
@@ -503,8 +503,12 @@ TEST_F(AveragerCheckpoint, OnlyALosslessSpecLoadsWithoutTheListedResiduals) {
 }
 
 TEST_F(AveragerCheckpoint, ASaveKeepsTheProgramsOwnFiles) {
-  const std::array names{"state-best-0.gwav", "state-5-0.gwav", "checkpoint-1.state-best.gwav",
-                         "checkpoint-007.model.gw"};
+  const std::array names{
+      "state-best-0.gwav",
+      "state-5-0.gwav",
+      "checkpoint-1.state-best.gwav",
+      "checkpoint-007.model.gw",
+  };
   CountingJob job(MPI_COMM_WORLD);
   job.step_and_save(folder());
   on_rank_0([&] {
