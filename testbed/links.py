@@ -247,11 +247,16 @@ def _add_veth(space: str, peer_space: str, peer: str) -> None:
     _run(f"ip -n {space} link add name {INTERFACE} type veth peer name {peer} netns {peer_space}")
 
 
+def shaping(device: str, link: Link, burst_kib: int = _BURST_KIB, queue_ms: int = _QUEUE_MS) -> str:
+    """Return the arguments of `tc` that limit a device's bandwidth."""
+    bucket = f"tbf rate {link.megabits}mbit burst {burst_kib}kb latency {queue_ms}ms"
+    return f"qdisc replace dev {device} root {bucket}"
+
+
 def _shape(
     space: str, device: str, link: Link, burst_kib: int = _BURST_KIB, queue_ms: int = _QUEUE_MS
 ) -> None:
-    bucket = f"tbf rate {link.megabits}mbit burst {burst_kib}kb latency {queue_ms}ms"
-    _run(f"tc -n {space} qdisc replace dev {device} root {bucket}")
+    _run(f"tc -n {space} {shaping(device, link, burst_kib, queue_ms)}")
 
 
 def _set_ipv4(space: str, name: str, value: str) -> None:

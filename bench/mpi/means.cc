@@ -4,7 +4,7 @@
 //
 // Rank r averages buffers of these sizes, which it fills from the floats in INPUT_PREFIX.r. The
 // contenders take turns for about so many seconds at each size. Rank 0 prints the size, the
-// contender, its median microseconds on the slower rank, and whether it has coded.
+// contender, its median microseconds on the slower rank, and whether most calls were coded.
 #include <algorithm>
 #include <bit>
 #include <cstring>
@@ -83,7 +83,7 @@ struct Contender {
   Buffer data;
   std::function<bool()> average;  ///< It tells whether it has coded.
   std::vector<double> seconds;
-  bool has_coded = false;
+  std::size_t coded_calls = 0;
 };
 
 Contender make_contender(const std::string& name, DType dtype, Buffer own) {
@@ -163,7 +163,7 @@ void run_round(std::vector<Contender>& contenders, std::span<const std::uint8_t>
     fill(one.data, values, round);
     MPI_Barrier(MPI_COMM_WORLD);
     const double start = MPI_Wtime();
-    one.has_coded = one.average();
+    one.coded_calls += one.average() ? 1 : 0;
     one.seconds.push_back(MPI_Wtime() - start);
     MPI_Barrier(MPI_COMM_WORLD);
     int ranks = 0;
@@ -205,7 +205,7 @@ void run(const std::vector<std::string>& arguments) {
       std::ranges::sort(timed);
       if (rank != 0) continue;
       std::cout << size << ' ' << one.name << ' ' << 1e6 * timed[timed.size() / 2] << ' '
-                << one.has_coded << '\n';
+                << (2 * one.coded_calls > one.seconds.size()) << '\n';
     }
   }
 }

@@ -50,7 +50,7 @@ class Place:
 @dataclass(frozen=True)
 class Result:
     microseconds: dict[str, float]  #: by contender
-    codes: bool  #: whether the default has coded its last call
+    codes: bool  #: whether the default has coded most of its calls
 
     @property
     def mpi(self) -> float:

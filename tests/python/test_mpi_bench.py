@@ -80,6 +80,19 @@ def test_means_are_timed_by_size_and_are_coded_on_a_slow_link(bench):
     assert choice[:4] == ["f32", "20 Mbit/s", "1 MiB", "1 of 1"]
 
 
+@pytest.mark.exhaustive
+def test_the_c_function_and_the_defaults_recovery_are_timed(tmp_path):
+    needs_namespaces()
+    if "open-mpi" not in subprocess.check_output(["mpiexec", "--version"], text=True):
+        pytest.skip("needs Open MPI")
+    command = [sys.executable, "-m", "bench.mpi.drop_in", "--jobs=1", "--kib=64"]
+    command += [f"--build={BUILD}", f"--output={tmp_path / 'report.md'}"]
+    lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    ratios = [float(line.split("|")[-2].split()[0]) for line in lines if " to " in line]
+    assert len(ratios) == 11
+    assert min(ratios) > 0
+
+
 def test_the_cost_per_tensor_is_a_ratio_for_each_language():
     needs_program("mpiexec")
     if not (BUILD / "libgradwire_mpi.a").exists():
