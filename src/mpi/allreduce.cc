@@ -152,13 +152,14 @@ LocalGroup local_group(MPI_Comm comm, std::string_view spec,
 namespace {
 
 /// MPI sums fewer bytes faster, since the ranks need not compare their calls.
-constexpr std::size_t kLeastDropInBytes = std::size_t{8} << 10U;
+constexpr std::int64_t kLeastDropInBytes = 8192;
 /// A channel takes two of MPI's communicators, of which MPICH has 2,048.
 constexpr std::size_t kMostDropInChannels = 128;
 
 /// Returns false on all ranks if the call is left to MPI. Their buffers may be of different kinds.
 bool sum_in_place_of_mpi(const AllreduceCall::Arguments& arguments, MPI_Comm comm) {
   using training::host::is_on_device;
+  if (!is_usable(comm)) return false;
   if (!Channel::find(comm) &&
       !is_true_on_several(!is_on_device(arguments.sendbuf) && !is_on_device(arguments.recvbuf) &&
                               Channel::count() < kMostDropInChannels,
@@ -180,21 +181,20 @@ bool sum_in_place_of_mpi(const AllreduceCall::Arguments& arguments, MPI_Comm com
 int gradwire_mpi_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype,
                            MPI_Op op, MPI_Comm comm) {
   using namespace gradwire::mpi;
-  const std::optional<gradwire::DType> dtype = dtype_of(datatype);
-  const bool is_large =
-      dtype && std::cmp_greater_equal(count, kLeastDropInBytes / gradwire::element_size(*dtype));
-  try {
-    const AllreduceCall::Arguments arguments{
-        .sendbuf = sendbuf,
-        .recvbuf = recvbuf,
-        .count = count,
-        .datatype = datatype,
-        .is_drop_in = true,
-    };
-    if (is_large && op == MPI_SUM && is_usable(comm) && sum_in_place_of_mpi(arguments, comm))
-      return MPI_SUCCESS;
-  } catch (...) {
-    return raise_error(comm, current_error());
+  const std::int64_t width = datatype == MPI_FLOAT ? 4 : datatype == MPI_DOUBLE ? 8 : 0;
+  if (width * count >= kLeastDropInBytes && op == MPI_SUM) {
+    try {
+      const AllreduceCall::Arguments arguments{
+          .sendbuf = sendbuf,
+          .recvbuf = recvbuf,
+          .count = count,
+          .datatype = datatype,
+          .is_drop_in = true,
+      };
+      if (sum_in_place_of_mpi(arguments, comm)) return MPI_SUCCESS;
+    } catch (...) {
+      return raise_error(comm, current_error());
+    }
   }
   return plain_allreduce(sendbuf, recvbuf, count, datatype, op, comm);
 }

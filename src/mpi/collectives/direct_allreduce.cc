@@ -25,10 +25,13 @@ std::size_t window_of(const Communicator& communicator) {
 }
 
 /// Two parties save a trip if both add everything, which takes the time of adding a further half.
-bool is_better_gathered(double trip_s, std::size_t bytes) {
+/// A whole message also waits for its receiver's reply.
+bool is_better_gathered(const Context& context, std::size_t bytes) {
   constexpr double kAddingByteS = 4e-11;
   constexpr double kLeastTripS = 1e-5;
-  return kAddingByteS * static_cast<double>(bytes) < std::max(trip_s, kLeastTripS);
+  const double saved_s =
+      context.is_whole ? 2 * kLeastTripS : std::max(context.communicator->trip_s(), kLeastTripS);
+  return kAddingByteS * static_cast<double>(bytes) < saved_s;
 }
 
 }  // namespace
@@ -46,9 +49,8 @@ DirectAllreduce::DirectAllreduce(Context& context, int tags, const Addition& add
       own_(static_cast<std::size_t>(std::ranges::find(parties_, context.communicator->rank()) -
                                     parties_.begin())),
       buffers_(buffers),
-      gathers_(route == Route::gather_merge ||
-               (route == Route::automatic && parties_.size() == 2 && !context.is_whole &&
-                is_better_gathered(context.communicator->trip_s(), buffers.in.size()))),
+      gathers_(route == Route::gather_merge || (route == Route::automatic && parties_.size() == 2 &&
+                                                is_better_gathered(context, buffers.in.size()))),
       is_whole_(context.is_whole),
       terms_(parties_.size()) {
   const std::size_t bytes = buffers.in.size();

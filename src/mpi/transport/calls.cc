@@ -107,7 +107,6 @@ std::string name_of(MPI_Datatype datatype) {
 
 int plain_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype, MPI_Op op,
                     MPI_Comm comm) {
-  const auto turn = take_turn();
   return PMPI_Allreduce(sendbuf, recvbuf, count, datatype, op, comm);
 }
 
