@@ -167,6 +167,7 @@ def compare_builds(args: argparse.Namespace, program: Program, baseline: Program
     cases = {
         Place(1, 2, Link.parse("1gbit")): (KIB, 64 * KIB, MIB, 16 * MIB),
         Place(4, 3, Link.parse("100mbit")): (KIB, 64 * KIB, 4 * MIB),
+        Place(2): (MIB, 16 * MIB, 128 * MIB),
         Place(4): (KIB, 64 * KIB, MIB, 16 * MIB),
         Place(8): (KIB, 64 * KIB, MIB, 16 * MIB),
     }
