@@ -6,6 +6,7 @@
 #include <thread>
 
 #include "averager_testing.h"
+#include "mpi/control/stopwatch.h"
 
 namespace gradwire::testing {
 namespace {
@@ -32,9 +33,9 @@ class Job {
       const double time = times[static_cast<std::size_t>(way)];
       total += time;
       if (last_) choice_.learn(last_->first, last_->second);
-      choice_.count_call(way);
       const double noise = std::uniform_real_distribution(1.0, 1.1)(random_);
       last_ = {way, 1e-9 * time * noise * (random_() % 20 == 0 ? 5 : 1)};
+      if (!choice_.count_call(way)) last_.reset();
     }
     return calls * std::ranges::min(times) / total;
   }
@@ -63,6 +64,15 @@ TEST(WayChoice, FollowsAChangeOfTheLinkWithinTwentyCalls) {
 TEST(WayChoice, SpendsLittleOnTrialsInALongJob) {
   for (const Times& times : {kSlowLink, kMiddleLink, kFastLink, Times{0.08, 0.07, 1}})
     EXPECT_GT(Job(1).run(times, 20000), 0.95) << times[0];
+}
+
+TEST(WayChoice, GoesByTheSlowestTransferUnlessARankHasMadePauses) {
+  EXPECT_DOUBLE_EQ((mpi::Pace{.bytes_per_s = 1e9, .byte_s_after_vote = 8e-9}.byte_s()), 8e-9);
+  EXPECT_DOUBLE_EQ((mpi::Pace{.bytes_per_s = 1e9, .byte_s_after_vote = 0}.byte_s()), 1e-9);
+  mpi::Stopwatch watch(1);
+  std::this_thread::sleep_for(std::chrono::milliseconds(300));
+  watch.enter(/*is_awaited=*/true);
+  EXPECT_LT(watch.pace().byte_s(), 0.3);
 }
 
 TEST(WayChoice, IsTheSameOnAllRanksWhateverEachOneSees) {

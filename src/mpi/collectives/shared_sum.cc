@@ -53,8 +53,7 @@ SharedSum::SharedSum(Context& context, const Addition& addition, const Ownership
       ticket_(turns_->tickets++),
       own_(context.communicator->local_rank()),
       ranks_(static_cast<unsigned>(context.communicator->node().size())),
-      slot_bytes_(
-          std::min(kLargestSlot, sizeof(Staging::value_type) / kStagedRounds / ranks_ / 64 * 64)),
+      slot_bytes_(std::min(kLargestSlot, sizeof(Staging::Area) / kStagedRounds / ranks_ / 64 * 64)),
       areas_(ranks_),
       shared_(ranks_),
       terms_(ranks_),
@@ -73,7 +72,7 @@ std::uint8_t* SharedSum::slot(unsigned rank, std::uint64_t round, unsigned owner
 /// A peer must have staged a round.
 void SharedSum::find_area(unsigned rank) {
   Staging& staging = context_->communicator->memory().staging_at(queue_of(rank).staging);
-  areas_[rank] = staging[halves_ == Halves::results ? 1 : 0].data();
+  areas_[rank] = staging.areas[halves_ == Halves::results ? 1 : 0].data();
 }
 
 bool SharedSum::have_all(std::atomic<std::uint64_t> Queue::* counter, std::uint64_t rounds) const {

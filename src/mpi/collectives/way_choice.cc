@@ -15,6 +15,9 @@ constexpr double kTrialShare = 0.01;
 constexpr double kLeastPause = 6;
 /// If the best way's time changes by this factor, so has the link or the load.
 constexpr double kChange = 1.5;
+/// A way that is so close gets two calls in a row. The first finds the caches and the link's queue
+/// as the best way has left them.
+constexpr double kClose = 1.25;
 
 }  // namespace
 
@@ -34,6 +37,7 @@ bool WayChoice::is_due(Way way) const noexcept {
   const double fragments_s = best_ == Way::fragments ? byte_s_ : trials_[0].byte_s;
   if (way == Way::whole && (byte_s_ == 0 || fragments_s > kSlowestWholeByteS)) return false;
   const Trial& trial = trials_[index];
+  if (trial.is_warming) return true;
   const bool is_outdated = byte_s_ > std::min(trial.byte_s, kChange * trial.best_byte_s) ||
                            kChange * byte_s_ < trial.best_byte_s;
   return static_cast<double>(calls_ - trial.call) >=
@@ -46,10 +50,12 @@ Way WayChoice::next() const noexcept {
   return best_;
 }
 
-void WayChoice::count_call(Way way) noexcept {
+bool WayChoice::count_call(Way way) noexcept {
   Trial& trial = trials_[static_cast<std::size_t>(way)];
   trial.call = calls_++;
-  if (way != best_) trial.pause = std::max(2 * trial.pause, kLeastPause);
+  trial.is_warming = way != best_ && !trial.is_warming && trial.byte_s < kClose * trial.best_byte_s;
+  if (way != best_ && !trial.is_warming) trial.pause = std::max(2 * trial.pause, kLeastPause);
+  return !trial.is_warming;
 }
 
 void WayChoice::learn(Way way, double seconds_per_byte) noexcept {

@@ -33,17 +33,18 @@ class WayChoice {
   explicit WayChoice(const Kind& kind) : ways_(kind.ways) {}
 
   Way next() const noexcept;
-  /// A call has succeeded. Its time follows by the end of the next one.
-  void count_call(Way way) noexcept;
+  /// A call has succeeded. Tells whether it needs that call's time, by the end of the next one.
+  bool count_call(Way way) noexcept;
   void learn(Way way, double seconds_per_byte) noexcept;
 
  private:
   /// What is known of a way that is not the best.
   struct Trial {
-    std::uint64_t call = 0;  ///< It was last taken by that one.
-    double pause = 1;        ///< So many calls later it is taken again.
-    double byte_s = 0;       ///< It is 0 until it has been timed.
-    double best_byte_s = 0;  ///< The best way took so long then.
+    std::uint64_t call = 0;   ///< It was last taken by that one.
+    double pause = 1;         ///< So many calls later it is taken again.
+    double byte_s = 0;        ///< It is 0 until it has been timed.
+    double best_byte_s = 0;   ///< The best way took so long then.
+    bool is_warming = false;  ///< The last call has only prepared the next.
   };
 
   bool is_due(Way way) const noexcept;

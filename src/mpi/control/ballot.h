@@ -4,6 +4,7 @@
 #include <array>
 #include <bit>
 
+#include "mpi/control/stopwatch.h"
 #include "mpi/transport/shared_layout.h"
 
 namespace gradwire::mpi {
@@ -30,10 +31,8 @@ struct Ballot {
   std::uint64_t closing_words = 0;
   std::uint64_t leaver = 0;  ///< A rank that makes no further call gives its number plus 1.
   std::uint64_t stays = 0;   ///< All others give 1.
-  /// This was the rank's speed in the last transaction, if that had a choice. The fastest has
-  /// waited for no late peer. The bits of doubles that are not negative have the order of their
-  /// values.
-  double bytes_per_s = 0;
+  // The bits of doubles that are not negative have the order of their values.
+  Pace pace;  ///< It is that of the last transaction, if that had a choice.
 };
 
 using BallotWords = std::array<std::uint64_t, sizeof(Ballot) / sizeof(std::uint64_t)>;

@@ -20,7 +20,7 @@ struct CallPlan {
 struct Timed {
   WayChoice* choice = nullptr;
   Way way = Way::fragments;
-  double bytes_per_s = 0;
+  Pace pace = {};  // NOLINT(*-redundant-member-init)
 };
 
 struct ChannelState {

@@ -22,8 +22,7 @@ Way Transaction::choose(std::uint64_t name, std::uint64_t bytes, bool may_be_who
   const WayChoice::Kind kind(name, bytes, may_be_whole, may_code);
   WayChoice& choice = state_->choices.try_emplace(kind, kind).first->second;
   timed_ = {.choice = &choice, .way = choice.next()};
-  timed_bytes_ = bytes;
-  stopwatch_.emplace();
+  stopwatch_.emplace(bytes);
   return timed_.way;
 }
 
@@ -69,7 +68,7 @@ void Transaction::begin() {
       .closing_words = proposal.closing_words,
       .leaver = proposal.leaves ? shared.communicator->rank() + 1 : 0,
       .stays = proposal.leaves ? 0U : 1U,
-      .bytes_per_s = state_->last.bytes_per_s,
+      .pace = state_->last.pace,
   };
   may_fail_ = proposal.closing_words > 0;
   if (std::exchange(state_->is_briefed, false)) {
@@ -107,6 +106,7 @@ bool Transaction::open(ChannelState& state) {
 
 void Transaction::take_opening() {
   context().is_confirmed = state_->opening.is_confirmed();
+  if (stopwatch_) stopwatch_->note_vote();
   is_rejected_ = !context().is_confirmed;
   const bool closes = context().is_confirmed && state_->opening.closing_words > 0;
   phase_ = closes ? Phase::opened : Phase::closed;
@@ -219,10 +219,9 @@ Task::Progress Transaction::settle() {
     state_->plans.clear();
     return Progress::over;
   }
-  if (last.choice != nullptr) last.choice->learn(last.way, 1 / state_->opening.bytes_per_s);
-  if (stopwatch_) {
-    timed_.choice->count_call(timed_.way);
-    timed_.bytes_per_s = static_cast<double>(timed_bytes_) / std::max(stopwatch_->seconds(), 1e-9);
+  if (last.choice != nullptr) last.choice->learn(last.way, state_->opening.pace.byte_s());
+  if (stopwatch_ && timed_.choice->count_call(timed_.way)) {
+    timed_.pace = stopwatch_->pace();
     state_->last = timed_;
   }
   return Progress::over;

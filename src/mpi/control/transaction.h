@@ -7,7 +7,6 @@
 
 #include "mpi/control/channel_state.h"
 #include "mpi/control/failure_report.h"
-#include "mpi/control/stopwatch.h"
 #include "mpi/control/task.h"
 
 namespace gradwire::mpi {
@@ -91,7 +90,6 @@ class Transaction : public Task {
   std::shared_ptr<Bytes> briefing_;
   Phase phase_ = Phase::queued;
   Timed timed_;
-  std::uint64_t timed_bytes_ = 0;
   std::optional<Stopwatch> stopwatch_;
   bool is_rejected_ = false;
   bool may_fail_ = false;

@@ -22,7 +22,14 @@ inline constexpr std::size_t kBallotBytes = kBallotValueBytes + kCacheLine;
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free, "processes cannot share a lock");
 
 /// Values pass through it. It has an area for each of SharedLayout's queues.
-using Staging = std::array<std::array<std::uint8_t, std::size_t{1} << 20U>, 2>;
+struct Staging {
+  using Area = std::array<std::uint8_t, std::size_t{1} << 20U>;
+
+  /// Large buffers begin just behind a page's start. AMD's CPUs copy several times more slowly to
+  /// a place that lies a few bytes further into its page than the source.
+  std::array<std::uint8_t, 7 * kCacheLine> skew;
+  std::array<Area, 2> areas;
+};
 
 struct SharedLayout {
   struct alignas(kCacheLine) Mailbox {
