@@ -170,9 +170,9 @@ bool sum_in_place_of_mpi(const AllreduceCall::Arguments& arguments, MPI_Comm com
   AllreduceCall call(arguments, options);
   channel->start(call);
   channel->wait(call);
-  if (const std::optional<Error>& error = call.error(); error && call.has_summed())
-    throw Error(*error);
-  return call.has_summed();
+  if (call.is_declined()) return false;
+  if (const std::optional<Error>& error = call.error()) throw Error(*error);
+  return true;
 }
 
 }  // namespace

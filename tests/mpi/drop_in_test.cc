@@ -72,6 +72,19 @@ TEST(CFunction, ReportsWrongArgumentsAsMpiDoes) {
   EXPECT_EQ(error_class, MPI_ERR_COUNT);
 }
 
+TEST(CFunction, NamesCountsThatDiffer) {
+  if (world_size() == 1) GTEST_SKIP();
+  const LabeledComm comm("");
+  MPI_Comm_set_errhandler(comm.get(), MPI_ERRORS_RETURN);
+  Values values(kLarge);
+  const int code = gradwire_mpi_allreduce(
+      MPI_IN_PLACE, values.data(), world_rank() == 0 ? 5000 : 6000, MPI_FLOAT, MPI_SUM, comm.get());
+  std::array<char, MPI_MAX_ERROR_STRING> text{};
+  int length = 0;
+  MPI_Error_string(code, text.data(), &length);
+  EXPECT_THAT(text.data(), ::testing::HasSubstr("`count 5000` on rank 0"));
+}
+
 TEST(CFunction, WaitsForALateRankWithoutATimeLimit) {
   const LabeledComm comm("");
   const std::chrono::duration<double> usual = mpi::timeout();

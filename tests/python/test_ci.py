@@ -192,10 +192,10 @@ def test_only_the_stages_for_mpi_get_its_code():
     )
 
     folders = ["src", "cli", "include", "python", "fuzz", "hardware", "testbed", "tests/cpp"]
-    found = files_with('#include [<"](gradwire/(mpi|averager|detail|libtorch)|mpi/)', *folders)
+    found = files_with('#include [<"](gradwire/(mpi|averager\\.h|detail|libtorch)|mpi/)', *folders)
     own = re.compile(
-        r"src/(mpi|training/host)/|.*\.md$"
-        r"|include/gradwire/(mpi(_allreduce)?\.h|averager(_types)?\.h|detail/|libtorch(\.h|/))"
+        r"src/mpi/|.*\.md$"
+        r"|include/gradwire/(mpi(_allreduce)?\.h|averager\.h|detail/|libtorch(\.h|/))"
     )
     assert [name for name in found if not own.match(name)] == []
 

@@ -89,6 +89,16 @@ def test_the_command_finds_checkpoints_at_any_depth_and_the_files_beside_them(sa
     run("verify", "runs", code=3, warns="checkpoint-2.state-0-0.gwav is damaged")
 
 
+def test_weights_that_were_copied_out_of_checkpoints_are_plain_archives(save: Save) -> None:
+    Path("export").mkdir()
+    for number in (1, 2):
+        save("run", 1)
+        shutil.copy(f"run/checkpoint-{number}.model.gw", "export")
+    assert run("verify", "export").stdout.count(b": ok") == 2
+    run("decompress", "export", "-o", "out/")
+    assert len(list(Path("out").iterdir())) == 2
+
+
 @pytest.mark.filterwarnings("error")
 def test_python_and_the_command_read_beside_a_job_that_saves(save: Save, program: Path) -> None:
     save("run", 1)

@@ -3,9 +3,7 @@
 import subprocess
 
 import pytest
-from test_mpi_jobs import LIBRARIES, program, run_job  # noqa: F401
-
-from testbed import ROOT
+from mpi_jobs import compile_job, needs_open_mpi, run_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.mpi]
 
@@ -122,14 +120,13 @@ int main(int, char** argv) {
 
 
 @pytest.fixture(scope="module")
-def job(program):  # noqa: F811
-    folder = program.parent
+def job(tmp_path_factory):
+    needs_open_mpi()
+    folder = tmp_path_factory.mktemp("drop_in")
     (folder / "driver.c").write_text(DRIVER)
-    (folder / "drop_in.cc").write_text(SOURCE)
     driver = ["cc", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "driver.c", "-o", "driver.so"]
     subprocess.run(driver, cwd=folder, check=True)
-    command = ["mpicxx", "-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{ROOT}/include"]
-    subprocess.run([*command, "drop_in.cc", *LIBRARIES, "-o", "drop_in"], cwd=folder, check=True)
+    compile_job(folder, "drop_in", SOURCE)
 
     def run(what, ranks, per_node):
         launcher = ["mpirun", "--oversubscribe", "--bind-to", "none", "-n", ranks]

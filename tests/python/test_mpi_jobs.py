@@ -6,22 +6,13 @@ import re
 import shlex
 import subprocess
 import time
-from pathlib import Path
 
 import pytest
-from skips import needs_program
+from mpi_jobs import LIBRARIES, compile_job, needs_open_mpi, run_job
 
 from testbed import ROOT
 from testbed.links import INTERFACE, Link, address, network, on_host
 
-BUILD = Path(os.environ.get("GRADWIRE_BUILD_DIR", ROOT / "build/release"))
-OPEN_MPI = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "OMPI_MCA_mpi_yield_when_idle": "1",
-    "OMPI_MCA_pml": "ob1",
-    "OMPI_MCA_btl_vader_single_copy_mechanism": "none",
-}
 SOURCE = r"""
 #include <gradwire/mpi.h>
 
@@ -58,36 +49,10 @@ int main(int, char** argv) {
 pytestmark = [pytest.mark.slow, pytest.mark.mpi]
 
 
-LIBRARIES = [BUILD / "libgradwire_mpi.a", BUILD / "libgradwire.a", "-lzstd", "-ldl"]
-
-
-def compile_job(folder, name, source):
-    (folder / f"{name}.cc").write_text(source)
-    command = ["mpicxx", "-std=c++20", "-DOMPI_SKIP_MPICXX", "-pthread", f"-I{ROOT}/include"]
-    subprocess.run([*command, f"{name}.cc", *LIBRARIES, "-o", name], cwd=folder, check=True)
-    return folder / name
-
-
 @pytest.fixture(scope="module")
 def program(tmp_path_factory):
-    if not LIBRARIES[0].exists():
-        pytest.skip("needs a build with MPI")
-    needs_program("mpirun")
-    if "open-mpi" not in subprocess.check_output(["mpirun", "--version"], text=True):
-        pytest.skip("needs Open MPI")
+    needs_open_mpi()
     return compile_job(tmp_path_factory.mktemp("mpi_jobs"), "job", SOURCE)
-
-
-def run_job(command, variables):
-    # On SIGTERM, the launcher also ends the ranks.
-    return subprocess.run(
-        ["timeout", "--foreground", "--kill-after=10", "300", *map(str, command)],
-        env=os.environ | OPEN_MPI | variables,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
 
 
 @pytest.mark.parametrize(

@@ -145,9 +145,9 @@ Way AllreduceCall::way() {
 
 Transaction::Proposal AllreduceCall::propose() {
   // A refusal would cost a report among all ranks.
-  is_declined_ = arguments_.is_drop_in && (training::host::is_on_device(arguments_.sendbuf) ||
-                                           training::host::is_on_device(arguments_.recvbuf));
-  if (is_declined_) return {.signature = 0};
+  if (arguments_.is_drop_in && (training::host::is_on_device(arguments_.sendbuf) ||
+                                training::host::is_on_device(arguments_.recvbuf)))
+    return {.signature = 0, .declines = true};
   check_arguments();
   const Communicator& communicator = *context().communicator;
   communicator.nodes();

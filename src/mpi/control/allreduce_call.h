@@ -17,17 +17,14 @@ class AllreduceCall final : public Transaction {
     MPI_Count count = 0;
     std::variant<DType, MPI_Datatype> datatype;
     MPI_Op op = MPI_SUM;
-    /// It stands in for MPI_Allreduce, and so has no time limit. Unless it `has_summed`, it has
-    /// left the input as it was.
+    /// It stands in for MPI_Allreduce: it has no time limit, and declines device memory. All ranks
+    /// then still have their input.
     bool is_drop_in = false;
   };
 
   /// The options and the name must outlive it.
   AllreduceCall(const Arguments& arguments, const Options& options,
                 std::string_view name = "allreduce");
-
-  /// Tells whether all ranks have taken the call on. An error may have followed.
-  bool has_summed() const noexcept { return !is_declined_ && !is_rejected(); }
 
  private:
   std::string_view name() const override { return name_; }
@@ -53,7 +50,6 @@ class AllreduceCall final : public Transaction {
   std::uint64_t signature_ = 0;
   CallPlan* plan_ = nullptr;  ///< A call that fits into the ballot needs none.
   bool codes_ = false;
-  bool is_declined_ = false;
   std::optional<BallotSum> small_;
   std::optional<HalfOverflows::Terms> terms_;  ///< A small mean in f16 keeps them.
   std::size_t started_runs_ = 0, started_bytes_ = 0, running_bytes_ = 0;

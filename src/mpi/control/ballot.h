@@ -27,6 +27,7 @@ struct Ballot {
   ComparedHash call;
   ComparedHash decisions;  ///< They are a lossy method's, which not all ranks follow.
   std::uint64_t refuses = 0;
+  std::uint64_t declines = 0;  ///< The rank leaves the call to MPI.
   /// The closing vote has so many words. Without any there is none.
   std::uint64_t closing_words = 0;
   std::uint64_t leaver = 0;  ///< A rank that makes no further call gives its number plus 1.

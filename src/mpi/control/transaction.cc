@@ -65,6 +65,7 @@ void Transaction::begin() {
       .call = compared(proposal.signature),
       .decisions = compared(proposal.decisions),
       .refuses = refusal ? 1U : 0U,
+      .declines = proposal.declines ? 1U : 0U,
       .closing_words = proposal.closing_words,
       .leaver = proposal.leaves ? shared.communicator->rank() + 1 : 0,
       .stays = proposal.leaves ? 0U : 1U,
@@ -107,7 +108,7 @@ bool Transaction::open(ChannelState& state) {
 void Transaction::take_opening() {
   context().is_confirmed = state_->opening.is_confirmed();
   if (stopwatch_) stopwatch_->note_vote();
-  is_rejected_ = !context().is_confirmed;
+  is_declined_ = state_->opening.declines != 0;
   const bool closes = context().is_confirmed && state_->opening.closing_words > 0;
   phase_ = closes ? Phase::opened : Phase::closed;
   if (closes) state_->closing.assign(state_->opening.closing_words, 0);

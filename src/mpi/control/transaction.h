@@ -20,8 +20,8 @@ class Transaction : public Task {
     slot_ = slot;
     briefing_ = std::move(briefing);
   }
-  /// Tells whether it has failed because the ranks' calls differ, or one has refused its own.
-  bool is_rejected() const noexcept { return is_rejected_; }
+  /// Tells whether any rank has declined it. Its error then means nothing.
+  bool is_declined() const noexcept { return is_declined_; }
 
  protected:
   /// What the ranks compare, and what else a call puts into the opening vote.
@@ -32,6 +32,7 @@ class Transaction : public Task {
     std::size_t closing_words = 0;
     ByteSpan values = {};  // NOLINT(*-redundant-member-init): see BallotSum
     bool leaves = false;   ///< This rank makes no further call.
+    bool declines = false;
   };
 
   /// Checks the call, and may already `run` collectives. What it throws refuses the call.
@@ -91,7 +92,7 @@ class Transaction : public Task {
   Phase phase_ = Phase::queued;
   Timed timed_;
   std::optional<Stopwatch> stopwatch_;
-  bool is_rejected_ = false;
+  bool is_declined_ = false;
   bool may_fail_ = false;
   bool has_started_any_ = false;
   std::uint64_t idle_rounds_ = 0;

@@ -90,6 +90,7 @@ Staging& NodeMemory::staging_at(const SharedSegment::Address& address) {
 }
 
 std::shared_ptr<SharedSegment> NodeMemory::make_buffer(std::size_t bytes) {
+  if (buffers_.empty()) return nullptr;  // MPI has ended.
   // Under such a limit, the peers' buffers could take the room that the program needs later.
   if (rlimit limit{}; ::getrlimit(RLIMIT_AS, &limit) != 0 || limit.rlim_cur != RLIM_INFINITY)
     return nullptr;
