@@ -36,6 +36,7 @@ def train(args: argparse.Namespace, spec: str, place: str | None) -> Run:
     model = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     optimizer = torch.optim.SGD(model.parameters(), args.rate, momentum=0.9)
     state = gradwire.torch.attach(model, spec, optimizer=optimizer, state=place)
+    assert isinstance(state, gradwire.torch.HookState)
     state_bytes = state._lossy.means.tensors.state_bytes() if state._lossy else 0
     counts, memory = [], 0
     for step, shares in enumerate(

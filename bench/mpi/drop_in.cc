@@ -101,7 +101,7 @@ Figures choice(std::span<const std::string> arguments) {
   std::vector<float> values(std::stoul(arguments[0]) / sizeof(float));
   std::vector<float> sums(values.size());
   std::mt19937 random(own_rank());
-  const std::uint32_t mask = UINT32_MAX << (32 - std::stoi(arguments[1]));
+  const std::uint32_t mask = UINT32_MAX << (32 - std::stoul(arguments[1]));
   for (float& value : values) {
     value = std::normal_distribution<float>()(random);
     value = std::bit_cast<float>(std::bit_cast<std::uint32_t>(value) & mask);

@@ -133,7 +133,8 @@ int run_decompress(const DecompressFlags& flags) {
   // One output file can take only the weights of a checkpoint's folder.
   std::vector<std::string> files = flags.files;
   if (files.size() == 1 && !flags.output.output.empty() && !names_folder(flags.output.output) &&
-      std::filesystem::is_directory(files[0]) && !runs::list_generations(files[0]).empty())
+      std::filesystem::is_directory(files[0]) &&
+      std::ranges::any_of(std::filesystem::directory_iterator(files[0]), shows_checkpoint))
     files[0] = find_trained_model(files[0]).value_or(files[0]);
   InputSet inputs = Outputs::find_remaining(files, flags.output, Outputs::Kind::restored);
   for (InputFile& file : inputs.files) {

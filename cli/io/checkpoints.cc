@@ -14,6 +14,11 @@ runs::Checkpoint reopen(const InputFile& file) {
 
 }  // namespace
 
+bool shows_checkpoint(const std::filesystem::path& file) {
+  return !file.native().ends_with(".model.gw") && file.filename() != runs::kFirstIndexName &&
+         runs::is_own_file(file);
+}
+
 std::optional<std::filesystem::path> find_trained_model(const std::string& folder) {
   const runs::Search found = runs::find_archives(folder);
   if (!found.warning.empty()) terminal().warn(folder, found.warning);

@@ -7,6 +7,9 @@
 
 namespace gradwire::cli {
 
+/// Tells whether it is a file of a save, other than weights, which may have been copied out alone.
+bool shows_checkpoint(const std::filesystem::path& file);
+
 /// Returns the archive of the weights, if the folder has a checkpoint. It reports warnings.
 std::optional<std::filesystem::path> find_trained_model(const std::string& folder);
 

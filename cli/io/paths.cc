@@ -110,12 +110,8 @@ class FolderSearch {
   bool takes_checkpoint(const std::vector<fs::path>& paths, bool is_root) const {
     if (select_ != Select::archives && select_ != Select::tensor_files_and_archives) return false;
     const auto is_archive = [](const fs::path& path) { return path.extension() == ".gw"; };
-    if (std::ranges::none_of(paths, is_archive)) return is_root;
-    // Weights that have been copied out of checkpoints are archives like any other.
-    return std::ranges::any_of(paths, [](const fs::path& own) {
-      return !own.native().ends_with(".model.gw") && own.filename() != runs::kFirstIndexName &&
-             runs::is_own_file(own);
-    });
+    return std::ranges::none_of(paths, is_archive) ? is_root
+                                                   : std::ranges::any_of(paths, shows_checkpoint);
   }
 
   void visit_folder(const InputFile& folder, const Attributes& attributes) {

@@ -107,8 +107,9 @@ void bind_sparse_bucket(nb::module_& module) {
       .def("__init__",
            [](SharedMemory* self, device::Device& gpu, device::Address stream,
               std::size_t reserve_bytes, device::Address apart) {
-             new (self) SharedMemory{std::make_shared<Memory>(
-                 gpu, device::pointer_to(stream), reserve_bytes, device::pointer_to(apart))};
+             auto memory = std::make_shared<Memory>(gpu, device::pointer_to(stream), reserve_bytes,
+                                                    device::pointer_to(apart));
+             new (self) SharedMemory{std::move(memory)};
            })
       .def(
           "swap_streams", [](const SharedMemory& self) { self.memory->swap_streams(); },

@@ -181,8 +181,8 @@ bool sum_in_place_of_mpi(const AllreduceCall::Arguments& arguments, MPI_Comm com
 int gradwire_mpi_allreduce(const void* sendbuf, void* recvbuf, int count, MPI_Datatype datatype,
                            MPI_Op op, MPI_Comm comm) {
   using namespace gradwire::mpi;
-  const std::int64_t width = datatype == MPI_FLOAT ? 4 : datatype == MPI_DOUBLE ? 8 : 0;
-  if (width * count >= kLeastDropInBytes && op == MPI_SUM) {
+  const std::int64_t floats = datatype == MPI_DOUBLE ? 2 * std::int64_t{count} : count;
+  if (4 * floats >= kLeastDropInBytes && op == MPI_SUM && dtype_of(datatype)) {
     try {
       const AllreduceCall::Arguments arguments{
           .sendbuf = sendbuf,

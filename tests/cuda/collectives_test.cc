@@ -337,7 +337,8 @@ TEST_F(CudaCalls, AnAveragerTakesTheHostsStatesOfAnotherNumberOfRanks) {
       values_from(DType::f32, kTrained, [](std::size_t i) { return value(0, i); });
   host.average({gradient}, {1, 0, 1, 1});
   const std::vector<std::vector<std::uint8_t>> saved{
-      source_bytes([&](const ByteSink& sink) { host.methods()[0].save({}, sink); })};
+      source_bytes([&](const ByteSink& sink) { host.methods()[0].save({}, sink); }),
+  };
   GradientAverager averager(comm_, stream_, "topk(keep=0.01,min_count=0,dense_vectors=false)",
                             parameters());
   EXPECT_THROW(averager.load(saved[0]), Error);

@@ -36,11 +36,13 @@ template <typename Function>
 Function* next(const char* name) { return reinterpret_cast<Function*>(dlsym(RTLD_NEXT, name)); }
 
 extern "C" {
-int MPI_Allreduce(const void* in, void* out, int count, MPI_Datatype type, MPI_Op op, MPI_Comm comm) {
+int MPI_Allreduce(const void* in, void* out, int count, MPI_Datatype type, MPI_Op op,
+                  MPI_Comm comm) {
   return gradwire_mpi_allreduce(in, out, count, type, op, comm);
 }
 // This makes MPI aware of the device.
-int PMPI_Allreduce(const void* in, void* out, int count, MPI_Datatype type, MPI_Op op, MPI_Comm comm) {
+int PMPI_Allreduce(const void* in, void* out, int count, MPI_Datatype type, MPI_Op op,
+                   MPI_Comm comm) {
   return next<decltype(PMPI_Allreduce)>("PMPI_Allreduce")(
       in, out == device ? mirror : out, count, type, op, comm);
 }
@@ -55,7 +57,8 @@ void load_driver(const char* path) {
   const int file = memfd_create("device", 0);
   if (ftruncate(file, 4 * kCount) != 0) std::abort();
   device = static_cast<float*>(mmap(nullptr, 4 * kCount, PROT_NONE, MAP_SHARED, file, 0));
-  mirror = static_cast<float*>(mmap(nullptr, 4 * kCount, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0));
+  mirror = static_cast<float*>(mmap(nullptr, 4 * kCount, PROT_READ | PROT_WRITE, MAP_SHARED,
+                                    file, 0));
   void* const driver = dlopen(path, RTLD_NOW);
   *static_cast<float**>(dlsym(driver, "device_begin")) = device;
   *static_cast<float**>(dlsym(driver, "device_end")) = device + kCount;
@@ -65,7 +68,8 @@ void sum(bool is_on_device = false, int count = kCount) {
   std::vector<float> own(kCount);
   float* const values = is_on_device ? mirror : own.data();
   std::fill_n(values, count, 1.0F + rank);
-  MPI_Allreduce(MPI_IN_PLACE, is_on_device ? device : values, count, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+  MPI_Allreduce(MPI_IN_PLACE, is_on_device ? device : values, count, MPI_FLOAT, MPI_SUM,
+                MPI_COMM_WORLD);
   if (std::count(values, values + count, ranks * (ranks + 1) / 2) != count) std::puts("wrong");
 }
 
@@ -75,7 +79,8 @@ void expect_refusal(const Call& call) {
     call();
     std::puts("taken");
   } catch (const gradwire::Error& error) {
-    if (std::string(error.what()).find("device memory") == std::string::npos) std::puts(error.what());
+    if (std::string(error.what()).find("device memory") == std::string::npos)
+      std::puts(error.what());
   }
 }
 
@@ -100,9 +105,12 @@ int main(int, char** argv) {
     load_driver(argv[3]);
     namespace mpi = gradwire::mpi;
     const std::span values(device, kCount);
-    expect_refusal([&] { mpi::allreduce(MPI_IN_PLACE, device, kCount, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD); });
+    expect_refusal([&] {
+      mpi::allreduce(MPI_IN_PLACE, device, kCount, MPI_FLOAT, MPI_SUM, MPI_COMM_WORLD);
+    });
     gradwire::LossyState state("topk", rank, ranks);
-    gradwire::LossyBucket bucket(state, 0, gradwire::DType::f32, {{.name = "w", .shape = {kCount}}});
+    gradwire::LossyBucket bucket(state, 0, gradwire::DType::f32,
+                                 {{.name = "w", .shape = {kCount}}});
     expect_refusal([&] { mpi::allreduce(bucket, device, MPI_COMM_WORLD); });
     mpi::GradientAverager averager(MPI_COMM_WORLD, {{.name = "w", .shape = {kCount}}});
     expect_refusal([&] { averager.average(values); });

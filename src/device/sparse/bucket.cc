@@ -65,7 +65,7 @@ void Bucket::begin(LossyState& state, const LossyBucket& plan, u32 position,
   stage_ = Stage::queued;
   if (rows.empty()) return;
   plan_exchange(rows, parameters.world);
-  table_.emplace(memory_->device(), rows, parameters.world);
+  table_ = std::make_unique<Table>(memory_->device(), rows, parameters.world);
   workspace_bytes_ = place(0);
   launch_.reserve = memory_->enter_reserve();
   stage_ = Stage::code;
@@ -75,7 +75,8 @@ void Bucket::plan_exchange(std::span<Row> rows, u32 parties) {
   launch_.message_bytes = lay_out_message(rows);
   if (!message_ || message_->size() != launch_.message_bytes) {
     message_.reset();
-    message_.emplace(memory_->device(), launch_.message_bytes, memory_->stream());
+    message_ =
+        std::make_unique<DeviceBuffer>(memory_->device(), launch_.message_bytes, memory_->stream());
   }
   u64 lossy_bytes = 0;
   for (const Row& row : rows)

@@ -76,12 +76,12 @@ class Bucket final : public Schedule {
   std::shared_ptr<Memory> memory_;
   // These last from step to step.
   std::map<std::string, std::shared_ptr<feedback::StateArray>> next_momenta_;
-  std::optional<DeviceBuffer> message_;
+  std::unique_ptr<DeviceBuffer> message_;
   Series series_;
   u64 dense_values_ = 0;
 
   std::vector<Member> members_;
-  std::optional<Table> table_;
+  std::unique_ptr<Table> table_;
   Launch launch_{};
   u64 sent_bytes_ = 0;  ///< of the message, to each party
   std::size_t scratch_at_ = 0, workspace_bytes_ = 0;

@@ -17,7 +17,7 @@ inline constexpr u32 kBins = 2048;
 /// Values in f32, bf16 or f16.
 struct Elements {
   Address address;
-  DType dtype;
+  DType dtype = DType::f32;
 };
 
 /// Why a rank has not coded its bucket. A message's header has them as bits.
@@ -40,7 +40,7 @@ struct Section {
   u32 value_bits;  ///< of a value
   u32 levels;      ///< Values are integers up to this, or with 0 floats of `dtype`.
   u32 group;       ///< So many values share a scale, or with 0 there is none.
-  DType dtype;
+  DType dtype = DType::f32;
   u64 scales, skips, highs, entries;
 
   /// A decoder can begin at every index with so many low zeros.
@@ -100,9 +100,9 @@ struct Reserve {
 struct Launch {
   Address rows;
   u32 tensors;
-  DType coded;       ///< The method sees the values in this.
-  float loss_scale;  ///< or 0
-  float factor;      ///< of the means
+  DType coded = DType::f32;  ///< The method sees the values in this.
+  float loss_scale;          ///< or 0
+  float factor;              ///< of the means
   bool refuses_exact;
   u32 serial;
   u32 party, parties;

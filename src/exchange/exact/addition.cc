@@ -155,7 +155,7 @@ void add_in_ring_order(const AdditionRule& rule, std::uint64_t first,
   const std::uint64_t chunk =
       std::max<std::uint64_t>(gloo_chunk_elements(rule.dtype, rule.bucket_elements, rule.world), 1);
   struct Ordered : std::vector<const std::uint8_t*> {};
-  Ordered& ordered = per_thread<Ordered>();  // this runs once per 8 KiB
+  auto& ordered = per_thread<Ordered>();  // this runs once per 8 KiB
   ordered.resize(rule.world);
   for (std::size_t begin = 0; begin < n;) {
     const std::uint64_t c = (first + begin) / chunk;

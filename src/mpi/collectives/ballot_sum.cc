@@ -18,7 +18,7 @@ bool BallotSum::progress() {
   // A rank that has joined casts its ballot before it knows the call, and counts as zeros.
   static constexpr std::array<std::uint8_t, kBallotValueBytes> kZeros{};
   struct Terms : std::vector<const std::uint8_t*> {};
-  Terms& terms = per_thread<Terms>();
+  auto& terms = per_thread<Terms>();
   const Communicator& communicator = *context_->communicator;
   terms.resize(communicator.world());
   for (unsigned rank = 0; rank < terms.size(); ++rank) {

@@ -138,8 +138,11 @@ Way AllreduceCall::way() {
   const bool may_be_whole =
       options_->route == Route::automatic && communicator.topology().is_flat() &&
       DirectAllreduce::may_be_whole(bytes, communicator.world()) && plan().runs.size() == 1;
-  const std::array kind{static_cast<int>(dtype_), static_cast<int>(options_->order),
-                        static_cast<int>(options_->route)};
+  const std::array kind{
+      static_cast<int>(dtype_),
+      static_cast<int>(options_->order),
+      static_cast<int>(options_->route),
+  };
   return choose(hash64(bytes_of(kind)), bytes, may_be_whole, coding_ == Coding::if_it_pays);
 }
 

@@ -254,10 +254,9 @@ Task::Progress Transaction::advance(ChannelState& state) {
   if (phase_ == Phase::closed && ending_ && !calls_roll_ &&
       (report_ ? report_->is_complete() : context().streams.is_quiet()))
     return settle();
-  const bool looks = !moved && !report_ &&
-                     (++idle_rounds_ % kRoundsPerLook == 0 || idle_rounds_ > kRoundsOfShortWait);
-  if (looks && FailureReport::is_due(context())) report();
-  if (moved) idle_rounds_ %= kRoundsPerLook;
+  idle_rounds_ = moved ? idle_rounds_ % kRoundsPerLook : idle_rounds_ + 1;
+  const bool looks = idle_rounds_ % kRoundsPerLook == 0 || idle_rounds_ > kRoundsOfShortWait;
+  if (!moved && !report_ && looks && FailureReport::is_due(context())) report();
   return moved ? Progress::some : Progress::none;
 }
 

@@ -79,7 +79,7 @@ class Communicator {
     introducing,
     mapping,
     timing,
-    connected
+    connected,
   };
 
   /// What each rank tells all others.

@@ -62,8 +62,8 @@ const SharedSegment::Address& NodeMemory::take_staging() {
   if (taken_) return taken_->address();
   const std::scoped_lock lock(stagings_->mutex);
   auto& [mutex, all, is_taken] = *stagings_;
-  const auto index = static_cast<std::size_t>(std::find(is_taken.begin(), is_taken.end(), false) -
-                                              is_taken.begin());
+  std::size_t index = 0;
+  while (index < all.size() && is_taken[index]) ++index;
   const bool exists = index < all.size() || stagings_->grow();
   if (!exists || (!mapped_.contains(all[index]->address().token) && !all[index]->allocate()))
     fail(ErrorKind::limit, "no shared memory is left for a sum beside {} others", index);

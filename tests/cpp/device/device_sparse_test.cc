@@ -95,8 +95,11 @@ class BothRoutes {
     for (std::size_t party = 0; party < buckets_.size(); ++party) {
       const LossyBucket plan = prepare(on_device_[party], given);
       sparse::BucketStep step{
-          .values = {.address = values.emplace_back(given.gradients[party], 4).address(),
-                     .dtype = dtype_},
+          .values =
+              {
+                  .address = values.emplace_back(given.gradients[party], 4).address(),
+                  .dtype = dtype_,
+              },
           .loss_scale = given.loss_scale,
           .facts = given.facts,
           .number = number_,
@@ -160,8 +163,10 @@ class BothRoutes {
     std::vector<Bytes> means = given.gradients;
     std::vector<Bytes> widened(means.size(), Bytes(2 * means[0].size()));
     const auto values = [&](std::size_t party) {
-      return training::Elements{.dtype = coded,
-                                .bytes = (coded == dtype_ ? means : widened)[party]};
+      return training::Elements{
+          .dtype = coded,
+          .bytes = (coded == dtype_ ? means : widened)[party],
+      };
     };
     std::deque<LossyBucket> plans;
     std::vector<std::unique_ptr<gradwire::Exchange>> exchanges;
@@ -249,6 +254,7 @@ TEST(DeviceSparse, ALargeTensorTakesThreeLevelsOfItsTree) {
 TEST(DeviceSparse, ManyTensorsFindTheirRows) {
   std::mt19937 random = seeded(2);
   std::vector<LossyTensor> tensors;
+  tensors.reserve(1100);
   for (u64 t = 0; t < 1100; ++t)
     tensors.push_back({.name = std::to_string(t), .shape = {1 + t % 7}});
   BothRoutes routes("dgc(exact=true,min_count=2)", 1, DType::f32, tensors);
@@ -352,8 +358,15 @@ TEST(DeviceSparse, ArraysOnTheDeviceChangeAsThoseOnTheHost) {
 TEST(DeviceSparse, OtherMethodsAndParametersSayWhyTheyStayOnTheHost) {
   for (const char* spec : {"dgc", "topk(values=int8)", "lossless\ndgc(clip=1)\tweight"})
     EXPECT_EQ(sparse::why_not_on_device(LossyState(spec, 0, 2)), "") << spec;
-  for (const char* spec : {"qsgd", "dgc(start=3)", "dgc(nan=pass)", "topk(values=e4m3)",
-                           "topk(way=two_shot)", "topk(feedback=false,force=true)", "dgc\nsign\tb"})
+  for (const char* spec : {
+           "qsgd",
+           "dgc(start=3)",
+           "dgc(nan=pass)",
+           "topk(values=e4m3)",
+           "topk(way=two_shot)",
+           "topk(feedback=false,force=true)",
+           "dgc\nsign\tb",
+       })
     EXPECT_NE(sparse::why_not_on_device(LossyState(spec, 0, 2)), "") << spec;
 }
 

@@ -104,7 +104,7 @@ class LossyBuckets:
         bucket.begin(self._state, plan, position, keep=keep, learning_rate_ratio=ratio, **step)
 
     def round_as_in(self, plan: Plan, layout: Layout) -> None:
-        """Let a layout's exact tensors be rounded as in other buckets, whose planning decides it."""
+        """Round a layout's exact tensors as in other buckets, whose planning decides it."""
         known = self._tensors.shapes().keys()
         for _, names in plan:
             if known >= set(names) and not set(names).isdisjoint(layout.names):
