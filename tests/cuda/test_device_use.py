@@ -53,7 +53,7 @@ def model_of(front_end, device):
 
 def spinning_waits(front_end, device, spec, optimizer, has_scaler, passes):
     """Count them in steady steps, while a stream of the script stands still."""
-    own = torch.cuda.Stream()
+    own = torch.cuda.Stream(priority=-1)  # The usual pool would come round to the stream of NCCL.
     model = model_of(front_end, device)
     optimizer = OPTIMIZERS[optimizer](model.parameters())
     scaler = torch.amp.GradScaler(init_scale=4.0, enabled=has_scaler)
@@ -136,9 +136,9 @@ def test_capturing_a_step_in_a_graph_is_refused():
     run(capture, 4)
 
 
-def fail_in_a_step(rank, world):
-    state = attach(model := replicated(join(per_host=1)), "topk")
-    with pytest.raises(RuntimeError, match=r"of the gradient is -?inf"):
+def fail_in_a_step(rank, world, place, cause):
+    state = attach(model := replicated(join(per_host=1)), "topk", state=place)
+    with pytest.raises(RuntimeError, match=cause):
         (model(0) * float("inf")).backward()
     state.reset()
     model.zero_grad()
@@ -151,8 +151,11 @@ def fail_in_a_step(rank, world):
         model(3).backward()
 
 
-def test_ddp_raises_the_cause_of_a_failure_and_goes_on_after_a_reset():
-    run(fail_in_a_step, 2)
+@pytest.mark.parametrize(
+    ("place", "cause"), [("host", "of the gradient is -?inf"), ("device", "gradient is not finite")]
+)
+def test_ddp_raises_the_cause_of_a_failure_and_goes_on_after_a_reset(place, cause):
+    run(fail_in_a_step, 2, place, cause)
 
 
 def exchange_beside_a_slow_layer(rank, world, spec, per_host):
@@ -162,7 +165,7 @@ def exchange_beside_a_slow_layer(rank, world, spec, per_host):
     layers = nn.Sequential(*(nn.Linear(128, 128, bias=False) for _ in range(4))).to(device)
     model = DistributedDataParallel(layers, bucket_cap_mb=0.05)
     optimizer = torch.optim.SGD(model.parameters(), 1e-3)
-    state = attach(model, spec, optimizer=optimizer)
+    state = attach(model, spec, optimizer=optimizer, state="host" if spec == "topk" else None)
     batch = torch.randn(8, 128, device=device, requires_grad=True)
     scratch = torch.ones(1, device=device).mul_(1)
     for _ in range(STEADY):
@@ -219,7 +222,7 @@ def launches_after_the_exchange(rank, world, front_end):
         else:
             fully_shard(model)
         optimizer = OPTIMIZERS["sgd"](model.parameters())
-        state = attach(model, DGC, optimizer=optimizer)
+        state = attach(model, DGC, optimizer=optimizer, state="host")
         marks = []
 
         def noted(original, marks=marks):

@@ -208,7 +208,7 @@ def test_the_reference_decoder_reads_a_message(values, keep):
     state = _core.LossyState(spec, 0, 1)
     plan = _core.LossyBucket(state, 0, "f32", [(str(n), (n,), False) for n in sizes])
     gradient = torch.randn(sum(sizes), generator=torch.Generator().manual_seed(0)).cuda()
-    bucket = _core.SparseBucket(_core.DeviceMemory(_core.open_gpu(0, stream), stream, 8))
+    bucket = _core.SparseBucket(_core.DeviceMemory(_core.open_gpu(0, stream), stream, 8, stream))
     bucket.begin(state, plan, 0, (gradient.data_ptr(), "f32"), [], None, 1, None, 1, 7)
     workspace = torch.zeros(bucket.workspace_bytes, dtype=torch.uint8, device="cuda")
     while bucket.next(workspace.data_ptr(), stream) is not None:
