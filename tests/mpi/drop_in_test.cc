@@ -23,9 +23,11 @@ std::ptrdiff_t open_files() {
   return std::distance(std::filesystem::directory_iterator("/proc/self/fd"), {});
 }
 
-/// Each segment counts once, however often it is mapped.
-std::uint64_t shared_bytes() {
-  std::map<std::string, std::uint64_t> segments;
+/// These are sizes by name. Each segment counts once, however often it is mapped.
+using Segments = std::map<std::string, std::uint64_t>;
+
+Segments shared_segments() {
+  Segments segments;
   std::ifstream maps("/proc/self/maps");
   for (std::string line; std::getline(maps, line);) {
     if (const std::size_t name = line.find("memfd:gradwire"); name != std::string::npos) {
@@ -33,8 +35,13 @@ std::uint64_t shared_bytes() {
                                     std::stoull(line, nullptr, 16);
     }
   }
+  return segments;
+}
+
+/// Earlier tests' segments may go at any time, so totals cannot be subtracted.
+std::uint64_t shared_bytes_beside(const Segments& known) {
   std::uint64_t total = 0;
-  for (const auto& [name, bytes] : segments) total += bytes;
+  for (const auto& [name, bytes] : shared_segments()) total += known.contains(name) ? 0 : bytes;
   return total;
 }
 
@@ -110,11 +117,11 @@ TEST(Communicators, ShareTheirStagingAndKeepNoDescriptor) {
   problem.expect_right();
   finish_farewells();
   const std::ptrdiff_t files = open_files();
-  const std::uint64_t bytes = shared_bytes();
+  const Segments before = shared_segments();
   std::list<LabeledComm> comms;
   for (int k = 0; k < 10; ++k) problem.expect_right(comms.emplace_back("").get());
   EXPECT_LE(open_files(), files);
-  EXPECT_LE(shared_bytes(), bytes + std::uint64_t{10} * world_size() * (80U << 10U));
+  EXPECT_LE(shared_bytes_beside(before), std::uint64_t{10} * world_size() * (80U << 10U));
 }
 
 TEST(Communicators, MapAnAveragersBuffersWhenAllRanksUseThem) {
@@ -122,13 +129,13 @@ TEST(Communicators, MapAnAveragersBuffersWhenAllRanksUseThem) {
   constexpr std::uint64_t kBytes = 8U << 20U;
   Problem(DType::f32, 100000, mpi::Options(), 94).expect_right();
   finish_farewells();
-  const std::uint64_t before = shared_bytes();
+  const Segments before = shared_segments();
   mpi::GradientAverager averager(MPI_COMM_WORLD, {{.name = "w", .shape = {kBytes / 4}}});
   flat_step(averager, 0);
-  EXPECT_LT(shared_bytes(), before + kBytes);
+  EXPECT_LT(shared_bytes_beside(before), kBytes);
   const mpi::SharedBuffer<float> shared = averager.shared_buffer();
   for (int step = 0; step < 2; ++step) averager.average(shared);
-  EXPECT_GE(shared_bytes(), before + world_size() * kBytes);
+  EXPECT_GE(shared_bytes_beside(before), world_size() * kBytes);
 }
 
 }  // namespace

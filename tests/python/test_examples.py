@@ -104,7 +104,7 @@ def test_the_installed_headers_are_the_public_ones(prefix: Path) -> None:
         for folder in (prefix / "include/gradwire", ROOT / "include/gradwire")
     )
     with_mpi = {
-        name for name in public if name.startswith(("mpi", "averager", "detail", "libtorch"))
+        name for name in public if name.startswith(("mpi", "averager.h", "detail", "libtorch"))
     }
     left_out = set() if has_mpi(prefix) else with_mpi
     assert installed == public - left_out
