@@ -1,7 +1,9 @@
-"""A benchmark's report describes committed sources."""
+"""A benchmark's report describes committed sources on an idle machine."""
 
+import os
 import re
 import subprocess
+import sys
 
 import pytest
 
@@ -22,6 +24,8 @@ def checkout(tmp_path, monkeypatch):
         subprocess.run([*git, *arguments], cwd=tmp_path, check=True, capture_output=True)
     monkeypatch.setattr(machine, "ROOT", tmp_path)
     monkeypatch.delenv(machine.DRAFT)
+    monkeypatch.setattr(machine, "busy_share", lambda: 0.02)
+    machine.require_idle_machine.cache_clear()
     return tmp_path
 
 
@@ -32,6 +36,30 @@ def test_uncommitted_sources_give_only_a_marked_draft(name, checkout, monkeypatc
         machine.provenance()
     monkeypatch.setenv(machine.DRAFT, "1")
     assert re.fullmatch(r"[0-9a-f]{12}\+", machine.provenance()["revision"])
+
+
+def test_a_busy_machine_gives_only_a_marked_draft(checkout, monkeypatch):
+    monkeypatch.setattr(machine, "busy_share", lambda: 0.5)
+    with pytest.raises(SystemExit, match="takes 50% of the cores"):
+        machine.provenance()
+    monkeypatch.setenv(machine.DRAFT, "1")
+    assert re.fullmatch(r"[0-9a-f]{12}\+", machine.provenance()["revision"])
+
+
+def test_work_that_ends_soon_or_is_the_benchmarks_own_refuses_nothing(checkout, monkeypatch):
+    monkeypatch.setattr(machine, "busy_share", iter([1, 1, 0, *[1] * 10]).__next__)
+    assert machine.committed_revision() == machine.committed_revision() == machine.revision()
+
+
+def test_a_core_that_another_process_spins_on_is_busy(monkeypatch):
+    core = {min(os.sched_getaffinity(0))}
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: core)
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as spinner:
+        try:
+            os.sched_setaffinity(spinner.pid, core)
+            assert machine.busy_share() > 0.5
+        finally:
+            spinner.kill()
 
 
 def test_pages_tests_and_other_reports_may_be_uncommitted(checkout):
