@@ -10,6 +10,7 @@
 #include "api/gennorm_study.h"
 #include "commands/baselines.h"
 #include "commands/commands.h"
+#include "files/versions/stored_file.h"
 #include "formats/signatures.h"
 #include "formats/unread.h"
 #include "gradwire/methods.h"
@@ -26,7 +27,8 @@ using TensorVisitor = std::function<void(const std::string& name, const TensorVi
 
 constexpr std::array kComparedSpecs = {"dhuff", "hhuff", "lossless"};
 
-/// Decodes a .gw file, and takes any other apart. Headers and attachments are left out.
+/// Decodes a .gw file, and takes any other apart. Headers, attachments and the structure of
+/// nested state are left out.
 void visit_tensors(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
                    const DecompressOptions& options, const TensorVisitor& visit) {
   Bytes data;
@@ -35,7 +37,7 @@ void visit_tensors(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
     warn_of_unread(source, file.path);
     Progress progress(shown_input(file.path), bytes.size());
     for (const SourceTensor& tensor : source.tensors) {
-      visit(tensor.name, tensor.view(data));
+      if (tensor.name != kStructureTensor) visit(tensor.name, tensor.view(data));
       release_pages(tensor.data);
       progress.advance(tensor.bytes());
     }
@@ -49,7 +51,8 @@ void visit_tensors(const InputFile& file, ByteSpan bytes, const RawLayout& raw,
     for (std::size_t i = 0; i < frame.tensor_count(); ++i) {
       frame.read(i, data);
       const TensorInfo& info = frame.info(i);
-      visit(info.name, {.dtype = info.dtype, .shape = info.shape, .data = data});
+      if (info.name != kStructureTensor)
+        visit(info.name, {.dtype = info.dtype, .shape = info.shape, .data = data});
       progress.advance(data.size());
     }
   }

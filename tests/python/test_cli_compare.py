@@ -35,6 +35,13 @@ def ndzip_words(values):
     return round(row["size_fractions"]["ndzip_calculated"] * np.size(values))
 
 
+def test_the_structure_of_nested_state_is_not_among_the_tensors():
+    gradwire.save(GRADIENT, "all.gw")
+    gradwire.save({"frozen": None, **GRADIENT}, "some.gw")
+    run("decompress", "some.gw", "-o", "some.safetensors")
+    assert compared("some.gw") == compared("some.safetensors") == compared("all.gw")
+
+
 def test_each_codec_is_charged_its_frames_of_the_values():
     (row,) = compared(model(GRADIENT))["codecs"]
     joined = np.concatenate([x.ravel() for x in GRADIENT.values()])
