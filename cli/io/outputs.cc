@@ -188,8 +188,6 @@ Destination Outputs::next(const InputFile& input, const InputBytes& content,
 Destination Outputs::next_restored(const InputFile& input, const InputBytes& content,
                                    SourceKind kind) {
   Destination destination = next(input, content, restored_name(input, kind));
-  // Release 0.1.0 left such files out, so scripts keep or copy them themselves.
-  if (!input.is_named && kind == SourceKind::files) destination.accepts_same = true;
   const fs::path path = destination.path;
   fs::path folder = folder_ ? fs::path(flags_.output) : path.parent_path();
   for (const std::string& root : inputs_->roots) {

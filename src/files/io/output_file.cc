@@ -110,8 +110,9 @@ OutputFile::OutputFile(const Destination& destination, const Listener& listener)
   choose_rights(destination, exists);
   if (exists) {
     if (S_ISDIR(status.st_mode)) fail_write(EISDIR);
-    const bool may_be_same =
-        destination.accepts_same || !attributes_ || has_time_of(status, *attributes_);
+    // An existing file with the same content is no error, so that a command can be repeated. To
+    // fail early, one with another time is refused.
+    const bool may_be_same = !attributes_ || has_time_of(status, *attributes_);
     if (!overwrite_ && !(may_be_same && S_ISREG(status.st_mode))) fail_write(EEXIST);
     if (destination.keeps_same && !is_too_open_ && S_ISREG(status.st_mode) &&
         ::access(path_.c_str(), R_OK) == 0)

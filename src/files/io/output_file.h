@@ -28,10 +28,6 @@ struct Destination {
   std::optional<Attributes> attributes = std::nullopt;
   /// That of all the files which the content comes from. It limits every other choice of rights.
   Access access = {};
-  /// Without `overwrite`, an existing file with the same content is no error, so that a command can
-  /// be repeated. To fail early, one with another time than `attributes` is refused unless this is
-  /// set.
-  bool accepts_same = false;
   /// With `overwrite`, an existing file with the same content stays in place, and needs no space.
   bool keeps_same = false;
   /// On a mount that cannot rename, fail rather than write over an existing file.
