@@ -26,7 +26,7 @@ echo "import site; site.addsitedir(r'''$(site_packages .venv)''')" >"$(site_pack
   --ignore-installed 'uv~=0.13.5'
 install=("$flower/bin/uv" --quiet pip install --python)
 printf '%s\n' torch numpy >"$flower/excludes.txt"
-"${install[@]}" "$flower/bin/python" --excludes "$flower/excludes.txt" flwr==1.42.0
+"${install[@]}" "$flower/bin/python" --excludes "$flower/excludes.txt" flwr==1.47.0
 
 echo "setup: installing torchft into $torchft"
 rm -rf "$torchft"

@@ -25,12 +25,16 @@ class LocalGrid:
         }
         self.downloads: list[int] = []  #: the serialized size of each message
         self.uploads: list[int] = []
+        self.replies: list[Any] = []  #: that have not been pulled
 
     def get_node_ids(self) -> list[int]:
         return list(self.contexts)
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> Any:
-        replies = []
+        return self.pull_messages(self.push_messages(messages))
+
+    def push_messages(self, messages: Iterable[Any]) -> list[str]:
+        messages = list(messages)
         for message in sorted(messages, key=lambda message: message.metadata.dst_node_id):
             received = _transmit(message, self.downloads)
             try:
@@ -38,8 +42,16 @@ class LocalGrid:
             except Exception as error:
                 failure = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, repr(error))
                 reply = Message(failure, reply_to=received)
-            replies.append(_transmit(reply, self.uploads))
-        return replies
+            self.replies.append(_transmit(reply, self.uploads))
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, reply_to_message_ids: Iterable[str] | None = None) -> list[Any]:
+        ids = None if reply_to_message_ids is None else set(reply_to_message_ids)
+        pulled, waiting, self.replies = [], self.replies, []
+        for reply in waiting:
+            is_wanted = ids is None or reply.metadata.reply_to_message_id in ids
+            (pulled if is_wanted else self.replies).append(reply)
+        return pulled
 
 
 def _transmit(message: Any, sizes: list[int]) -> Any:

@@ -6,7 +6,6 @@ state in that round, like a node that restarts under the same id.
 
 import pickle
 import signal
-import time
 from pathlib import Path
 
 import numpy as np
@@ -50,7 +49,7 @@ server = ServerApp()
 
 
 class InformedGrid:
-    """Gives up on a node once the test has killed it, where Flower would need a time-out."""
+    """Omits a node once the test has killed it, which the SuperLink lists for another minute."""
 
     def __init__(self, grid, folder):
         self.grid, self.folder, self.sizes = grid, folder, []
@@ -61,18 +60,13 @@ class InformedGrid:
     def get_node_ids(self):
         return list(filter(self.is_alive, self.grid.get_node_ids()))
 
-    def send_and_receive(self, messages, *, timeout):
-        if not messages:
-            return []
-        self.sizes.append(sorted(message.content["arrays"].count_bytes() for message in messages))
-        nodes = [message.metadata.dst_node_id for message in messages]
-        waiting, replies = dict(zip(self.grid.push_messages(messages), nodes, strict=True)), []
-        while any(map(self.is_alive, waiting.values())):
-            time.sleep(0.2)
-            for reply in self.grid.pull_messages(list(waiting)):
-                del waiting[reply.metadata.reply_to_message_id]
-                replies.append(reply)
-        return replies
+    def push_messages(self, messages):
+        if messages:
+            self.sizes.append(sorted(m.content["arrays"].count_bytes() for m in messages))
+        return self.grid.push_messages(messages)
+
+    def pull_messages(self, ids):
+        return self.grid.pull_messages(ids)
 
 
 @server.main()

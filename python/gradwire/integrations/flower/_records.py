@@ -76,9 +76,13 @@ def pack(record: Record, reference: Record, encode: Encode) -> Any:
     return packed
 
 
+def is_packed(record: Record) -> bool:
+    return KEY in record and record[KEY].stype == STYPE
+
+
 def unpack(packed: Record, reference: Record, check: Check = lambda *_: None) -> Any:
     """Invert ``pack``. ``check`` sees each shape before it is allocated. Raises GradwireError."""
-    if KEY not in packed or packed[KEY].stype != STYPE:
+    if not is_packed(packed):
         raise UnsupportedError(
             "the arrays are not in this version's format; put gradwire_mod first in the "
             "ClientApp's mods, and use one gradwire version on all nodes"

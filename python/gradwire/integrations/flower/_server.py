@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
 from flwr.common.constant import ErrorCode
@@ -22,14 +24,17 @@ from gradwire.integrations.flower._records import (
     UNSENT,
     Record,
     exact,
+    is_packed,
     pack,
     reference_record,
     snapshot,
     unpack,
 )
+from gradwire.integrations.flower._requests import Request, Requests
 
 _HINT = "if that is intended, pass max_reply_elements to GradwireStrategy"
 _UNFIT = "gradwire rejected the reply as unfit"
+_LATE = "gradwire no longer has the weights to which this late reply refers"
 #: In the errors that a node will repeat in every round. Damage and divergence may pass.
 _LASTING = (_UNFIT, RESEND, STYPE)
 
@@ -46,108 +51,130 @@ class Traffic:
     rejected: int = 0  #: replies that were damaged or too large
 
 
-@dataclass
-class _Request:
-    metadata: Any  #: the grid writes the message id into it
-    content: dict[str, Any]  #: uncompressed, with the settings for the client
-    records: dict[str, Any]  #: snapshots of its ArrayRecords
-
-
 class Server:
-    """Each ``encode`` of a batch of messages is followed by one ``decode`` of their replies."""
+    """keeps_late: a reply that was asked for in vain may be asked for again in a later round."""
 
-    def __init__(self, spec: str, max_reply_elements: int | None) -> None:
-        self.traffic = Traffic()
+    def __init__(self, spec: str, max_reply_elements: int | None, keeps_late: bool = False) -> None:
+        self.traffic, self.requests = Traffic(), Requests()
         self._spec, self._max_reply_elements = spec, max_reply_elements
+        self._keeps_late = keeps_late
         self._session, self._step = secrets.token_hex(8), 0
-        self._pending: list[_Request] = []
-        self._held: dict[int, _Request] = {}  # the last one that each node has answered
+        self._round: dict[str, set[int]] = {}  # by message type, who was sent one since `decode`
+        self._latest: WeakValueDictionary[int, Request] = WeakValueDictionary()  # sent to each node
+        self._held: dict[int, Request] = {}  # those of them that are answered
         self._served: dict[str, set[int]] = {}  # by message type, the nodes whose replies arrive
+        self._refused: dict[str, dict[int, str]] = {}  # and why those of other nodes do not
 
     def encode(self, messages: Iterable[Any]) -> list[Any]:
-        originals, self._pending = list(messages), []
+        originals = list(messages)
         if is_disabled():
             return originals
+        self.requests.forget(awaited=not self._keeps_late)
+        self.check_served(self.requests)
         # By object identity: most nodes get the same record and hold the same reference.
         snapshots: dict[int, Any] = {}
         packed: dict[tuple[int, int], Any] = {}
-        encoded = []
+        encoded, references = [], self._held.copy()  # which keeps those identities unique
         for message in originals:
             if message.content.array_records:
-                request = self._request(message, snapshots)
-                self._pending.append(request)
-                held = self._held.get(message.metadata.dst_node_id)
-                content = self._content(request, held.records if held else {}, packed)
+                request, node = self._request(message, snapshots), message.metadata.dst_node_id
+                held = references[node].records if self._held.pop(node, None) else {}
+                content = self._content(request, held, packed)
                 message = Message(content=content, metadata=message.metadata)
+                self.requests.add(request)
+                self._latest[node] = request
             encoded.append(message)
-        self._step += any(_is_training(request.metadata) for request in self._pending)
-        # Forgetting the nodes that were not sampled leaves one model per message type in memory.
-        types = {request.metadata.message_type for request in self._pending}
-        self._held = {n: r for n, r in self._held.items() if r.metadata.message_type not in types}
-        for request in self._pending:
-            self._held.pop(request.metadata.dst_node_id, None)
         return encoded
 
     def decode(
-        self, replies: Iterable[Any], send: Callable[[list[Any]], Iterable[Any]]
+        self,
+        replies: Iterable[Any],
+        send: Callable[[list[Any]], Iterable[Any]],
+        *,
+        is_polling: bool = False,
     ) -> list[Any]:
-        """Return the plain replies in their order. ``send`` repeats messages, at most once.
+        """Return the plain replies in their order. ``send`` repeats messages, each at most once.
 
+        is_polling: what ``send`` does not return will reach a later call.
         Raises UnsupportedError if gradwire has left the run without a working client.
         """
         received = list(replies)
-        requests = {request.metadata.message_id: request for request in self._pending}
+        self._end_round()
+        requests = self.requests.by_sent_id()
         pairs = [(reply, requests.get(reply.metadata.reply_to_message_id)) for reply in received]
-        self._pending = []
         packed: dict[tuple[int, int], Any] = {}
         repeats = {
             index: self._repeat(request, packed)
             for index, (reply, request) in enumerate(pairs)
-            if request and reply.has_error() and (reply.error.reason or "").startswith(RESEND)
+            if request and request.repeat is None and _asks_for_repeat(reply)
         }
-        if repeats:
-            answers = {r.metadata.reply_to_message_id: r for r in send(list(repeats.values()))}
-            for index, repeat in repeats.items():
-                reply, request = pairs[index]
-                pairs[index] = answers.get(repeat.metadata.message_id, reply), request
-        pairs = [(self._accept(r, request) if request else r, request) for r, request in pairs]
-        self._check_served([(reply, request.metadata) for reply, request in pairs if request])
-        return [reply for reply, _ in pairs]
+        answers = send(list(repeats.values())) if repeats else []
+        by_id = {answer.metadata.reply_to_message_id: answer for answer in answers}
+        decoded = []
+        for index, (reply, request) in enumerate(pairs):
+            if index in repeats:
+                reply = by_id.get(repeats[index].metadata.message_id, None if is_polling else reply)
+            if reply is not None:
+                decoded.append(self._close(request, reply) if request else _unexpected(reply))
+        self.check_served(self.requests if is_polling else ())
+        return decoded
 
-    def _check_served(self, outcomes: list[tuple[Any, Any]]) -> None:
+    def check_served(self, awaited: Iterable[Request] = ()) -> None:
         """Strategies skip error replies, so the run would end normally with untrained weights."""
-        refusals = {}
-        for reply, sent in outcomes:
-            served = self._served.setdefault(sent.message_type, set())
-            reason = (reply.error.reason or "") if reply.has_error() else None
-            if reason is None:
-                served.add(sent.dst_node_id)
-            elif any(text in reason for text in _LASTING):
-                served.discard(sent.dst_node_id)
-                refusals[sent.message_type] = reason
-            elif UNSENT in reason:
-                refusals[sent.message_type] = reason
-        for kind, reason in refusals.items():
-            if not self._served[kind]:
+        for kind, reasons in self._refused.items():
+            nodes = (r.metadata.dst_node_id for r in awaited if r.metadata.message_type == kind)
+            if not self._served[kind] and all(node in reasons for node in nodes):
+                *_, reason = reasons.values()
                 raise UnsupportedError(f"no client's {kind!r} reply can be used: {reason}")
 
-    def _request(self, message: Any, snapshots: dict[int, Any]) -> _Request:
+    def _end_round(self) -> None:
+        """Forgetting the nodes that were not sampled keeps one model per message type."""
+        kinds, self._round = self._round, {}
+        self._step += any(map(_is_training, kinds))
+        self._held = {n: r for n, r in self._held.items() if r.metadata.message_type not in kinds}
+
+    def _close(self, request: Request, reply: Any) -> Any:
+        self.requests.remove(request)
+        metadata = copy.copy(reply.metadata)
+        vars(metadata)["_reply_to_message_id"] = request.id  # the strategy knows of no repeat
+        kind, node = request.metadata.message_type, request.metadata.dst_node_id
+        served = self._served.setdefault(kind, set())
+        outcome = reply.error if reply.has_error() else self._accept(reply.content, request)
+        if not isinstance(outcome, Error):
+            served.add(node)
+            if self._latest.get(node) is request:
+                self._held[node] = request
+            return Message(content=outcome, metadata=metadata)
+        reason = outcome.reason or ""
+        if is_lasting := any(text in reason for text in _LASTING):
+            served.discard(node)
+        if is_lasting or UNSENT in reason:
+            self._refused.setdefault(kind, {})[node] = reason
+        return Message(error=outcome, metadata=metadata)
+
+    def _request(self, message: Any, snapshots: dict[int, Any]) -> Request:
         if KEY in message.content:
             raise ArgumentError(f"the record key {KEY!r} is reserved; wrap a strategy only once")
+        kind, node = message.metadata.message_type, message.metadata.dst_node_id
+        nodes = self._round.setdefault(kind, set())
         settings = ConfigRecord({"spec": self._spec, "session": self._session})
-        if _is_training(message.metadata):
+        if _is_training(kind):
             check_training_message(message.content, self._spec)
+            if node in nodes:  # two updates must not share their random numbers
+                self._step += 1
+                nodes.clear()
             settings["step"] = self._step
+        nodes.add(node)
         records = {}
         for key, record in message.content.array_records.items():
             if id(record) not in snapshots:
                 snapshots[id(record)] = snapshot(record)
             records[key] = snapshots[id(record)]
             self.traffic.download_original_bytes += record.count_bytes()
-        return _Request(message.metadata, {**message.content, KEY: settings}, records)
+        return Request(message.metadata, {**message.content, KEY: settings}, records)
 
     def _content(
-        self, request: _Request, held: dict[str, Any], packed: dict[tuple[int, int], Any]
+        self, request: Request, held: dict[str, Any], packed: dict[tuple[int, int], Any]
     ) -> Any:
         content = dict(request.content)
         for key, record in request.records.items():
@@ -158,33 +185,32 @@ class Server:
             self.traffic.download_bytes += packed[pair].count_bytes()
         return RecordDict(content)
 
-    def _repeat(self, request: _Request, packed: dict[tuple[int, int], Any]) -> Any:
+    def _repeat(self, request: Request, packed: dict[tuple[int, int], Any]) -> Any:
         self.traffic.resent += 1
         first, content = request.metadata, self._content(request, {}, packed)
-        return Message(
-            content, first.dst_node_id, first.message_type, ttl=first.ttl, group_id=first.group_id
-        )
+        options = {"ttl": first.ttl, "group_id": first.group_id}
+        message = Message(content, first.dst_node_id, first.message_type, **options)
+        request.repeat, self._latest[first.dst_node_id] = message.metadata, request
+        return message
 
-    def _accept(self, reply: Any, request: _Request) -> Any:
-        if reply.has_error():
-            return reply
+    def _accept(self, content: Any, request: Request) -> Any:
+        """Return the plain content, or an Error."""
         try:
-            records = self._unpack(reply.content.array_records, request)
+            records = self._unpack(content.array_records, request)
         except Exception as error:  # nothing that one client sends may end the round
             self.traffic.rejected += 1
             is_unfit = isinstance(error, (ArgumentError, LimitError, UnsupportedError))
             verdict = _UNFIT if is_unfit else "gradwire rejected the reply"
-            reason = f"{verdict}: {type(error).__name__}: {error}"
-            return Message(error=Error(ErrorCode.UNKNOWN, reason), metadata=reply.metadata)
+            return Error(ErrorCode.UNKNOWN, f"{verdict}: {type(error).__name__}: {error}")
         for key, record in records.items():
-            self.traffic.upload_bytes += reply.content[key].count_bytes()
+            self.traffic.upload_bytes += content[key].count_bytes()
             self.traffic.upload_original_bytes += record.count_bytes()
-        self._held[request.metadata.dst_node_id] = request
-        return Message(content=RecordDict({**reply.content, **records}), metadata=reply.metadata)
+        return RecordDict({**content, **records})
 
-    def _unpack(self, packed: Record, request: _Request) -> dict[str, Any]:
+    def _unpack(self, packed: Record, request: Request) -> dict[str, Any]:
         sent = request.records
-        keeps_shapes = self._max_reply_elements is None and _is_training(request.metadata)
+        is_training = _is_training(request.metadata.message_type)
+        keeps_shapes = self._max_reply_elements is None and is_training
         model = sum(math.prod(array.shape) for record in sent.values() for array in record.values())
         limit, total = self._max_reply_elements or model, 0
 
@@ -204,5 +230,16 @@ class Server:
         return records
 
 
-def _is_training(metadata: Any) -> bool:
-    return bool(metadata.message_type.partition(".")[0] == MessageType.TRAIN)
+def _is_training(message_type: str) -> bool:
+    return bool(message_type.partition(".")[0] == MessageType.TRAIN)
+
+
+def _asks_for_repeat(reply: Any) -> bool:
+    return bool(reply.has_error() and (reply.error.reason or "").startswith(RESEND))
+
+
+def _unexpected(reply: Any) -> Any:
+    """A reply to a message without arrays is plain. Frames must not reach the strategy."""
+    if reply.has_content() and any(map(is_packed, reply.content.array_records.values())):
+        return Message(error=Error(ErrorCode.UNKNOWN, _LATE), metadata=reply.metadata)
+    return reply

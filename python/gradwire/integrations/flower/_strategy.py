@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
+from gradwire._environment import is_disabled
 from gradwire.errors import ArgumentError
+from gradwire.integrations.flower._grid import CompressingGrid
 from gradwire.integrations.flower._privacy import check_strategy
 from gradwire.integrations.flower._server import Server, Traffic
 from gradwire.integrations.flower._updates import check_spec
@@ -59,9 +60,20 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
 
         Raises UnsupportedError if no client is left whose replies gradwire can carry.
         """
-        self._server = Server(self._spec, self._limit)
-        result = self.strategy.start(_CompressingGrid(grid, self._server), *args, **kwargs)
+        # Flower's own loop gives up on a reply when its round ends.
+        has_own_loop = getattr(self.strategy.start, "__func__", None) is not Strategy.start
+        self._server = Server(self._spec, self._limit, keeps_late=has_own_loop)
+        compressing = CompressingGrid(grid, self._server)
+        result = self.strategy.start(compressing, *args, **kwargs)
+        self._server.check_served()
         _logger.info("gradwire %s: %s", self._spec, self.stats())
+        has_no_rounds = kwargs.get("num_rounds", args[1] if len(args) > 1 else None) == 0
+        if not (compressing.was_called or has_no_rounds or is_disabled()):
+            _logger.warning(
+                "gradwire has compressed nothing in this run: %s.start has sent no message "
+                "through the grid that it was given",
+                type(self.strategy).__name__,
+            )
         return result
 
     # These serve a loop other than `start`, such as that of an enclosing wrapper.
@@ -88,20 +100,7 @@ class GradwireStrategy(Strategy):  # type: ignore[misc]
         return self._server.encode(messages)
 
     def _decode(self, replies: Iterable[Any]) -> list[Any]:
+        self._server.requests.await_ids(self._server.requests.by_sent_id())
         return self._server.decode(
             replies, lambda repeats: self._grid.send_and_receive(repeats, timeout=_TIMEOUT_S)
         )
-
-
-class _CompressingGrid:
-    """Stands in for the grid, so that a strategy which overrides ``start`` is compressed too."""
-
-    def __init__(self, grid: Any, server: Server) -> None:
-        self._grid, self._server = grid, server
-
-    def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> Any:
-        send = partial(self._grid.send_and_receive, timeout=timeout)
-        return self._server.decode(send(self._server.encode(messages)), send)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._grid, name)
