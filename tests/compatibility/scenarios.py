@@ -70,7 +70,7 @@ class Stage(torch.nn.Module):
 class Accelerator:
     """What gradwire uses of Accelerate's class. The Trainer's checkpoints get the same files."""
 
-    log = scaler = prepare_optimizer = None
+    backward = log = scaler = prepare_optimizer = None
     _optimizers = ()
 
     def register_save_state_pre_hook(self, hook):

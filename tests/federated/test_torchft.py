@@ -153,6 +153,22 @@ def test_quorums_add_up_in_the_stats_and_leave_no_threads_or_sockets(configure):
         time.sleep(0.2)
 
 
+@pytest.mark.parametrize(
+    ("world", "sizes", "warnings"),
+    [(2, [SMALL], 2), (2, [SMALL, LARGE], 0), (2, [], 0), (1, [LARGE], 0)],
+)
+def test_a_group_with_peers_says_if_it_has_compressed_nothing(
+    configure, caplog, world, sizes, warnings
+):
+    groups = configure([ProcessGroupGradwire() for _ in range(world)])
+    for elements in sizes:
+        assert sums(groups, elements) == [world] * world
+    for group in groups:
+        assert group.size() == world
+        group.shutdown()
+    assert caplog.text.count("has compressed nothing") == warnings
+
+
 def average_on_a_device(rank, world, device, address):
     group = ProcessGroupGradwire()
     group.configure(address, str(rank), rank, world)

@@ -6,7 +6,8 @@ from functools import partial
 from typing import Any
 
 from gradwire.errors import ArgumentError
-from gradwire.integrations._attachment import Attachment
+from gradwire.integrations._attachment import BYPASSED, Attachment
+from gradwire.integrations._unused import UnusedNotice
 from gradwire.torch import HookState, ShardedState
 
 __all__ = ["attach"]
@@ -31,16 +32,16 @@ def attach(
         )
     if "_gradwire_attachments" not in vars(accelerator):
         accelerator._gradwire_attachments = _extend(accelerator)
-    attachments: list[Attachment] = accelerator._gradwire_attachments
+    attachments, notice = accelerator._gradwire_attachments
     name = f"gradwire_{len(attachments)}" if attachments else "gradwire"
-    attachment = Attachment(spec, options, name)
+    attachment = Attachment(spec, options, name, notice)
     attachment.attach(model)
     attachment.bind(accelerator._optimizers, accelerator.scaler)
     attachments.append(attachment)
     return attachment.state
 
 
-def _extend(accelerator: Any) -> list[Attachment]:
+def _extend(accelerator: Any) -> tuple[list[Attachment], UnusedNotice]:
     """Make an accelerator serve the attachments that are in the returned list."""
     attachments: list[Attachment] = []
     accelerator.register_save_state_pre_hook(partial(_save, attachments))
@@ -50,7 +51,18 @@ def _extend(accelerator: Any) -> list[Attachment]:
         accelerator.free_memory = partial(_free, accelerator.free_memory, attachments)
     # Trackers want step numbers that never decrease, so the metrics join the script's own calls.
     accelerator.log = partial(_log, accelerator.log, attachments)
-    return attachments
+    notice = UnusedNotice(BYPASSED)
+    notice.end_run_at_exit()  # Few scripts call end_training.
+    accelerator.backward = partial(_backward, accelerator.backward, accelerator, notice)
+    return attachments, notice
+
+
+def _backward(
+    original: Any, accelerator: Any, notice: UnusedNotice, *args: Any, **kwargs: Any
+) -> Any:
+    if accelerator.sync_gradients:
+        notice.expect_on_rank_0()
+    return original(*args, **kwargs)
 
 
 def _save(attachments: list[Attachment], _models: Any, _weights: Any, folder: str) -> None:

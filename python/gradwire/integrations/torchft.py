@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torchft.process_group import ProcessGroupWrapper
 
 from gradwire.errors import ArgumentError, GradwireError, TransportError
+from gradwire.integrations._unused import UnusedNotice
 from gradwire.torch import _compat
 from gradwire.torch._comm.peers import seconds_to_timeout
 from gradwire.torch._frontends.backend.group import group_factory
@@ -47,8 +48,21 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
     ) -> None:
         super().__init__(timeout=seconds_to_timeout(timeout) or _TIMEOUT)
         self._create = group_factory(spec, min_bytes, threads, connections)
-        self._counters = Counters()
+        self._counters = counters = Counters()
         self._error: Exception | None = None
+        self._notice = UnusedNotice(
+            f"the group has carried no float tensor of min_bytes={min_bytes} or more",
+            lambda: (totals := counters.read()).original_bytes > 0 or not totals.plain_bytes,
+        )
+        self._notice.end_run_at_exit()  # The manager does not shut its group down.
+
+    @property
+    def parent(self) -> Any:
+        """Every operation asks for it."""
+        group = super().parent
+        if group.compresses:
+            self._notice.expect()
+        return group
 
     def stats(self) -> Stats:
         """Return this rank's totals over all quorums."""
@@ -85,6 +99,7 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
         group, self._pg = self._pg, None
         if group is not None:
             group.shutdown()
+        self._notice.end_run()
 
     def allreduce(self, tensors: list[Any], opts: Any) -> Any:
         if self._error is not None:
@@ -102,6 +117,7 @@ class ProcessGroupGradwire(ProcessGroupWrapper):  # type: ignore[misc]
     def _report(self, error: Exception) -> None:
         if self._error is None:
             self._error = error
+            self._notice.note_use()  # A failed all-reduce counts no bytes.
             _logger.warning("this step will not be committed: %s", error)
             if (group := self._pg) is not None:
                 group.abort()  # or peers would wait for the all-reduces that this rank now skips

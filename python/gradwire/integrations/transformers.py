@@ -12,6 +12,7 @@ except ImportError as error:
 
 from gradwire.errors import ArgumentError
 from gradwire.integrations._attachment import Attachment
+from gradwire.integrations._unused import UnusedNotice
 from gradwire.torch import HookState, ShardedOptimizer, ShardedState
 from gradwire.torch._loop.events import optimizers_in
 
@@ -56,7 +57,11 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
         if checkpoint is not None:
             self._attachment.load(checkpoint)
 
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._attachment.notice.expect_on_rank_0()
+
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._attachment.notice.end_run()
         self._attachment.release()
 
     def _load(self, original: Any, checkpoint: str | None) -> None:
@@ -83,3 +88,12 @@ class GradwireCallback(TrainerCallback):  # type: ignore[misc]
         if "loss" in logs or "train_loss" in logs:
             logs.update(self._attachment.metrics())
         original(logs, *args, **kwargs)
+        if "train_loss" in logs and self.hook_state is None:  # the summary that ends a run
+            self._say_if_never_added()
+
+    def _say_if_never_added(self) -> None:
+        callbacks = self._trainer.callback_handler.callbacks
+        if not any(isinstance(callback, GradwireCallback) for callback in callbacks):
+            notice = UnusedNotice("pass the GradwireCallback to trainer.add_callback")
+            notice.expect_on_rank_0()
+            notice.end_run()
