@@ -5,7 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 venv=build/venv-cuda
 # These would bring another PyTorch with their dependencies.
-trainers=(megatron-core==0.16.1 torchtitan==0.2.2 torchdata==0.11.0)
+# Since 0.3 torchtitan needs GPU kernels for attention, and since 0.4 grain, which lacks Python 3.15.
+trainers=(megatron-core==0.21.0 torchtitan==0.2.2 torchdata==0.11.0)
 dependencies=(datasets einops pillow tabulate tensorboard tyro)
 
 state="${trainers[*]} ${dependencies[*]}"
