@@ -47,7 +47,8 @@ class LocalGrid:
 
     def pull_messages(self, reply_to_message_ids: Iterable[str] | None = None) -> list[Any]:
         ids = None if reply_to_message_ids is None else set(reply_to_message_ids)
-        pulled, waiting, self.replies = [], self.replies, []
+        pulled: list[Any] = []
+        waiting, self.replies = self.replies, []
         for reply in waiting:
             is_wanted = ids is None or reply.metadata.reply_to_message_id in ids
             (pulled if is_wanted else self.replies).append(reply)
