@@ -81,8 +81,8 @@ def test_zero_1_to_3_give_the_losses_of_gloo():
 def test_the_guides_script_compresses(tmp_path):
     before = f"import os, sys; sys.path.append({str(PACKAGES)!r})\n"
     before += "os.environ['DS_ACCELERATOR'] = 'cpu'\n"
-    after = "print('sent', sum(g.stats().sent_bytes for g in dist.distributed_c10d._world.pg_map))"
-    assert all(
-        int(text.split()[-1]) > 0
-        for text in run_guide("backend#DeepSpeed", tmp_path, before, after)
-    )
+    after = "totals = [group.stats() for group in dist.distributed_c10d._world.pg_map]\n"
+    after += "print(sum(t.sent_bytes for t in totals), sum(t.original_bytes for t in totals))\n"
+    for text in run_guide("backend#DeepSpeed", tmp_path, before, after):
+        sent, original = map(int, text.split()[-2:])
+        assert 0 < sent < 0.95 * original
