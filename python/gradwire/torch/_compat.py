@@ -241,10 +241,6 @@ def version_counter(tensor: Any) -> int:
     return int(tensor._version)
 
 
-def version_counters(tensors: Iterable[Any]) -> list[int]:
-    return [tensor._version for tensor in tensors]
-
-
 def without_torch_functions() -> Any:
     """Inside this context, the ``__torch_function__`` of a tensor's subclass is not called."""
     return torch._C.DisableTorchFunctionSubclass()

@@ -423,6 +423,10 @@ def optimizers(rank, world, device):
                 asks = [wait for wait in waits if "_lossy/readback.py" in wait.place]
                 assert len(asks) <= STEPS
                 waits = [w for w in waits if w not in asks and "zero/overlap.py" not in w.place]
+            if isinstance(optimizer, DiLoCo):  # It must ask if weights were written.
+                asks = [wait for wait in waits if "_lossy/readback.py" in wait.place]
+                assert len(asks) <= STEPS - STEADY
+                waits = [wait for wait in waits if wait not in asks]
             assert not waits
             results.append(train(model, optimizer)[0])
             optimizer.close()

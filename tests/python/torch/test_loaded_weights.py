@@ -2,6 +2,7 @@
 
 import copy
 import io
+import itertools
 from functools import partial
 
 import pytest
@@ -263,9 +264,8 @@ def write_unseen(model, where):
 
 
 def check_small_changes(rank, world):
-    changes = [(4, write_unseen)]  # Only the global weights can tell of it.
-    changes += [(s, f) for s in (4, 6) for f in (load_changed, reload_written, write_seen)]
-    for steps, change in changes:
+    changes = (load_changed, reload_written, write_seen, write_unseen)
+    for steps, change in itertools.product((4, 6), changes):
         for where, syncs in [(slice(990, 993), False), ((950, 3), False), ((950, 3), True)]:
             model, optimizer = diloco(tagger())
             tag(model, optimizer, steps)
@@ -280,7 +280,7 @@ def check_small_changes(rank, world):
             tag(model, optimizer, 5)
             optimizer.sync()
             assert not model[0].weight[where].any(), (steps, change, where, syncs)
-            assert syncs or change is write_unseen or not model[0].weight[901].any()
+            assert syncs or not model[0].weight[901].any()
             optimizer.close()
 
 

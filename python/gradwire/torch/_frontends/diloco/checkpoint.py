@@ -20,8 +20,9 @@ from gradwire.torch._comm import unequal_steps
 from gradwire.torch._compat import values_of
 from gradwire.torch._config.rules import WITH_SPEC
 from gradwire.torch._frontends.diloco.fragment import Fragment
-from gradwire.torch._frontends.diloco.replacements import Replacement
+from gradwire.torch._frontends.diloco.loads import Load
 from gradwire.torch._frontends.diloco.rounds import Rounds
+from gradwire.torch._frontends.diloco.start import Start
 from gradwire.torch._frontends.masters.copies import assign
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy import saving
@@ -56,7 +57,7 @@ def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
             lost.step,
             rounds.sites.error or "state_dict() was called during that round",
         )
-    flying = rounds.in_flight
+    flying, written = rounds.in_flight, rounds.writes.find()
     state = {
         **_layout(rounds),
         "origin": _origin(rounds),
@@ -69,8 +70,10 @@ def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
         "in_flight": flying.index if flying else None,
         "means": dict(flying.gradients) if flying else {},
         "sent": dict(flying.sent) if flying else {},
-        "replaced": {n: one.saved() for f in rounds.fragments for n, one in f.replaced.items()},
-        "just_replaced": {name: one.saved() for name, one in rounds.find_writes().items()},
+        "starts": {n: tuple(start) for f in rounds.fragments for n, start in f.starts.items()},
+        "loads": {n: tuple(load) for f in rounds.fragments for n, load in f.loads.items()},
+        "just_written": written,
+        "just_loaded": {n: tuple(load) for n, load in rounds.writes.loads.find(written).items()},
         "residuals": [_save_residuals(fragment) for fragment in rounds.fragments],
         "stats": counters.state_dict(),
     }
@@ -125,10 +128,8 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
     copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
     for name, tensors in copies.items():
         assign(tensors, state["global"][name])
-    rounds.writes.resume(_replacements(state.get("just_replaced", {}) if residuals else {}))
-    replaced = _replacements(state.get("replaced", {}) if residuals else {})
+    _restore_writes(rounds, _with_starts(state) if residuals else {})
     for k, fragment in enumerate(rounds.fragments):
-        fragment.replaced = {n: one for n, one in replaced.items() if n in fragment.parameters}
         fragment.step = state["round_steps"][k]
         fragment.lossy = residuals[k] if residuals else fragment.error_feedback()
     rounds.in_flight = None if state["in_flight"] is None else rounds.fragments[state["in_flight"]]
@@ -143,10 +144,40 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
         )
 
 
-def _replacements(saved: dict[str, Any]) -> dict[str, Replacement]:
-    """Release 0.18 saved the first one or two fields."""
-    fields = {name: [one] if isinstance(one, int) else one for name, one in saved.items()}
-    return {name: Replacement(*one).on_host() for name, one in fields.items()}
+def _restore_writes(rounds: Rounds, state: dict[str, Any]) -> None:
+    def loads(key: str) -> dict[str, Load]:
+        return {
+            name: Load(*(None if t is None else t.cpu() for t in fields))
+            for name, fields in state.get(key, {}).items()
+        }
+
+    rounds.writes.resume(state.get("just_written", ()))
+    rounds.writes.loads.resume(loads("just_loaded"))
+    for fragment in rounds.fragments:
+        own = fragment.parameters
+        fragment.loads = {name: load for name, load in loads("loads").items() if name in own}
+        starts = {n: Start(*fields) for n, fields in state.get("starts", {}).items() if n in own}
+        fragment.starts = {name: start.to(own[name].device) for name, start in starts.items()}
+
+
+def _with_starts(state: dict[str, Any]) -> dict[str, Any]:
+    """Releases 0.18 and 0.19 saved a kind of write, the weights after it, and then what it changed.
+
+    The kinds are 0 for a load without effect, 1 for an edit and 2 for a load.
+    """
+    if "starts" in state:
+        return state
+    starts, loads = {}, {}
+    for name, (kind, values, *rest) in state.get("replaced", {}).items():
+        if kind and values is not None:
+            starts[name] = (values.to(state["global"][name].dtype),)
+        if kind in (0, 2) and values is not None:
+            loads[name] = values, (rest[0] if rest else values.isfinite()) if kind else None
+    just = state.get("just_replaced", {}).items()
+    written = [name for name, one in just if (one if isinstance(one, int) else one[0])]
+    if state["step"] == 0:  # They did not look for writes then.
+        written = list(state["global"])
+    return {"starts": starts, "loads": loads, "just_written": written}
 
 
 def _layout(rounds: Rounds) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -9,8 +10,9 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch._compat import values_of
 from gradwire.torch._config.names import Names
-from gradwire.torch._frontends.diloco.replacements import Change, Replacement, compare
+from gradwire.torch._frontends.diloco.loads import Load, compare_loads
 from gradwire.torch._frontends.diloco.sites import Sites
+from gradwire.torch._frontends.diloco.start import Start
 from gradwire.torch._frontends.masters.copies import Copies, assign
 from gradwire.torch._layout import BucketTensor, Layout, dtype_name
 from gradwire.torch._loop.reducer import LossyReducer
@@ -38,10 +40,12 @@ class Fragment:
         self.weights = {name: _host_like(values_of(p)) for name, p in parameters.items()}
         self.gradients: dict[str, Any] = {}  #: this site's outer gradients, then their means
         self.sent: dict[str, Any] = {}  #: the local weights when an overlapped round began
-        #: Local weights as the script has replaced them, since the last round began.
-        self.replaced: dict[str, Replacement] = {}
-        self._starts: dict[str, Replacement] = {}  # the same for the round that has begun
-        self._ends: dict[str, Any] = {}  # the local weights of those when it began
+        self.starts: dict[str, Start] = {}  #: of those written in this round or the one before
+        self.loads: dict[str, Load] = {}  #: since the last round began
+        self._written: dict[
+            str, Any
+        ] = {}  # this site's global weights for the round that has begun
+        self._loaded: dict[str, Load] = {}  # the loads before it
         self._names, self._sites = names.where(parameters.__contains__), sites
         self._buckets: dict[Layout, Any] = {}
         for dtype in (torch.float32, torch.float64):
@@ -70,79 +74,89 @@ class Fragment:
         """Make a state without residuals."""
         return self._sites.error_feedback(self._names)
 
-    def adopt_local_weights(self) -> None:
-        for name, weight in self.weights.items():
-            weight.copy_(values_of(self.parameters[name]))
-
     def begin(self, step: int, copies: dict[str, Copies], *, overlaps: bool) -> None:
         self.step, self.sent = step, {}
-        self._starts, self.replaced = self.replaced, {}
-        for name in self.gradients:
+        self._loaded, self.loads = self.loads, {}
+        starts = {name: start for name, start in self.starts.items() if start.is_written}
+        self.starts = {n: start.after_round_began(copies[n][0]) for n, start in starts.items()}
+        for name, gradient in self.gradients.items():
             local = copies[name][0].to("cpu", copy=overlaps)
             if overlaps:
                 self.sent[name] = local
-            if name in self._starts:
-                self._ends[name] = local
-            self._measure(name, local)
+            if name in starts:
+                start = starts[name].values.cpu()
+                self._written[name] = self._with_further_bits(name, start, local.dtype)
+            else:  # A 16-bit parameter started from the rounded global weight; that is no progress.
+                start = self.weights[name].to(local.dtype).to(gradient.dtype)
+            torch.sub(start, local, out=gradient)
 
     def exchange(self, where: str) -> None:
         self.has_failed = True
+        written, loads, self._written, self._loaded = self._written, self._loaded, {}, {}
         with self._sites.guard(where):
-            for name, gradient in self.gradients.items():
-                if not gradient.sum().isfinite():
-                    raise ArgumentError(f"{where}: parameter {name!r} is not finite")
-            is_due = self._sites.agree([where], self.weights.values(), flag=bool(self._starts))
-            copied = self._adopt_replaced_weights() if is_due else []
-            self._starts, self._ends = {}, {}
+            _check_finite(self.gradients, where)
+            if self._sites.agree([where], self.weights.values(), flag=bool(written)):
+                self._adopt(written, loads)
             self._sites.average(self._buckets, self.lossy)
-            for name in copied:  # It takes the sites' mean, which no momentum may carry on.
-                self.weights[name].sub_(self.gradients[name])
-                self.gradients[name].zero_()
         self.has_failed = False
 
-    def _adopt_replaced_weights(self) -> list[str]:
-        """Measure the outer gradient from the weights to which all sites have jumped.
+    def _adopt(self, written: dict[str, Any], loads: dict[str, Load]) -> None:
+        for name in compare_loads(self._sites, self.weights, loads):
+            if name not in written and name in self.gradients:  # This site had those values.
+                values = loads[name].values
+                self.gradients[name].add_(values).sub_(self.weights[name].to(values.dtype))
+                written[name] = self._with_further_bits(name, values, values.dtype)
+        names = self._sites.anywhere(self.weights, written)
+        self._sites.take_means(self.weights, {n: written.get(n, self.weights[n]) for n in names})
 
-        Returns the COPIED parameters in which the sites differ.
+    def keep(self, names: list[str], copies: dict[str, Copies], where: str) -> None:
+        """Continue from the sites' means of these local weights. All ranks call it."""
+        local = {name: copies[name][0] for name in names}
+        own = {n: self._with_further_bits(n, x.cpu(), x.dtype) for n, x in local.items()}
+        _check_finite(own, where)
+        self._sites.take_means(self.weights, own)
+        for name in names:
+            assign(copies[name], self.weights[name])
+            self.loads.pop(name, None)
+            if (start := self.starts.pop(name, None)) and start.last is not None:
+                self.starts[name] = start.after_round_began(local[name])._replace(is_written=True)
+
+    def _with_further_bits(self, name: str, values: Any, dtype: Any) -> Any:
+        """Take the global weights where they round to these values."""
+        weight = self.weights[name]
+        return torch.where(weight.to(dtype) == values, weight, values)
+
+    def finish(
+        self, outer_optimizer: Any, copies: dict[str, Copies], kept: Collection[str]
+    ) -> None:
+        """Step the global weights and continue from them, plus the progress since ``begin``.
+
+        kept: parameters that stay as they are.
         """
-        weights = {name: self.weights[name] for name in self.gradients}
-        shared, copied = compare(self._sites, weights, self._starts, self.gradients)
-        later = {
-            name: Replacement(Change.EDITED, one.later, is_certain=one.is_later_certain)
-            for name, one in self._starts.items()
-            if one.later is not None
-        }
-        parts = [*shared.items()]
-        if not self._sites.all_true(not later):
-            parts += compare(self._sites, weights, later, self.gradients)[0].items()
-        for name, part in parts:
-            part.write(self.weights[name])
-            self._measure(name, self._ends[name])
-        return copied
-
-    def _measure(self, name: str, local: Any) -> None:
-        # A 16-bit parameter started from the rounded global weight; that is no progress.
-        gradient = self.gradients[name]
-        torch.sub(self.weights[name].to(local.dtype).to(gradient.dtype), local, out=gradient)
-
-    def finish(self, outer_optimizer: Any, copies: dict[str, Copies]) -> None:
-        """Step the global weights and continue from them, plus the progress since ``begin``."""
         for name, gradient in self.gradients.items():
-            self.weights[name].grad = gradient
+            self.weights[name].grad = None if name in kept else gradient
         outer_optimizer.step()
         for name, weight in self.weights.items():
-            weight.grad = None
-            if name in self.replaced and self.replaced[name].change >= Change.LOADED:
-                continue  # It was loaded during the round, whose result is that of other weights.
-            if name in self.sent:
-                progress = self.gradients[name].copy_(copies[name][0]).sub_(self.sent[name])
-                assign(copies[name], progress.add_(weight))
-            else:
+            weight.grad, local, start = None, copies[name][0], self.starts.get(name)
+            if name in kept or (name in self.loads and self.loads[name].changed is not None):
+                continue  # If it was loaded during the round, the result is that of other weights.
+            if (sent := self.sent.get(name)) is None:
                 assign(copies[name], weight)
+            else:
+                assign(copies[name], self.gradients[name].copy_(local).sub_(sent).add_(weight))
+            if start and start.values is not None:
+                moved = weight if sent is None else start.values.cpu() - sent + weight
+                start.values.copy_(moved.to(local.dtype))
         self.sent = {}
         with torch.inference_mode(False):  # The next round may run in either mode.
             for layout in self._buckets:
                 self._renew_bucket(layout)
+
+
+def _check_finite(tensors: dict[str, Any], where: str) -> None:
+    for name, tensor in tensors.items():
+        if not tensor.sum().isfinite():
+            raise ArgumentError(f"{where}: parameter {name!r} is not finite")
 
 
 def _host_like(values: Any) -> Any:

@@ -126,8 +126,9 @@ class DiLoCo(Reporting, NotPickled, torch.optim.Optimizer):  # type: ignore[misc
     def sync(self) -> None:
         """Synchronize all outstanding steps, so that all sites have bit-identical models.
 
-        All ranks call it after the same step. Training may continue. Weights that all sites have
-        just loaded stay as they are. Raises ArgumentError, changing nothing, if they differ.
+        All ranks call it after the same step. Training may continue. A parameter that has just been
+        written takes the sites' mean. Raises ArgumentError, changing nothing, if the sites have
+        just loaded different weights.
         """
         self._rounds.sync()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
@@ -46,11 +46,12 @@ class Replica:
     def buffers(self) -> dict[str, Any]:
         return persistent_buffers(self._module)
 
-    def owners(self) -> Iterator[tuple[torch.nn.Module, list[str]]]:
-        """The modules that take hooks, with the names of their own trained parameters."""
-        names = {id(p): name for name, p in self.trained.items()}
+    def owners(self, wanted: Collection[str]) -> Iterator[tuple[torch.nn.Module, dict[str, str]]]:
+        """The modules that take hooks, with the attributes and names of their wanted parameters."""
+        names = {id(self.trained[name]): name for name in wanted}
         for module in self._module.modules():
-            own = [names[id(p)] for p in module.parameters(recurse=False) if id(p) in names]
+            named = module.named_parameters(recurse=False, remove_duplicate=False)
+            own = {key: names[id(p)] for key, p in named if id(p) in names}
             if own and not isinstance(module, torch.jit.ScriptModule):
                 yield module, own
 

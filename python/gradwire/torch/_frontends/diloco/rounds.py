@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import Future
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
 from gradwire.errors import ArgumentError
 from gradwire.torch._comm.threads import Worker
+from gradwire.torch._compat import values_of
 from gradwire.torch._config.names import Names
 from gradwire.torch._frontends.diloco.fragment import Fragment, partition
-from gradwire.torch._frontends.diloco.replacements import (
-    ROUTINE,
-    Change,
-    Replacement,
-    Shared,
-    combined,
-    compare,
-)
+from gradwire.torch._frontends.diloco.loads import compare_loads
 from gradwire.torch._frontends.diloco.replica import Replica, lines_of
 from gradwire.torch._frontends.diloco.sites import Sites
+from gradwire.torch._frontends.diloco.start import Start, after_write
 from gradwire.torch._frontends.diloco.writes import Writes
-from gradwire.torch._frontends.masters.copies import Copies, assign, copies_of
+from gradwire.torch._frontends.masters.copies import Copies, assign, copies_of, follows_parameters
 from gradwire.torch._frontends.masters.undo import UndoDetector
 
 
@@ -68,7 +62,9 @@ class Rounds:
         self.fragments = [Fragment(k, part, names, sites) for k, part in enumerate(parts)]
         weights = {name: w for f in self.fragments for name, w in f.weights.items()}
         self.weights = {name: weights[name] for name in replica.trained}
-        self.writes = Writes(replica, inner)
+        self._fragment_of = {name: f for f in self.fragments for name in f.parameters}
+        self._before_writes: dict[str, Start | None] = {}  # in case the step undoes them
+        self.writes = Writes(replica, inner, self._note)
         self.restart()
         self.outer = make_outer(list(self.weights.values()))
         if not isinstance(self.outer, torch.optim.Optimizer):
@@ -86,25 +82,34 @@ class Rounds:
             assign(tensors, tensors[-1])
         self.step, self.in_flight = 0, None
         for fragment in self.fragments:
-            fragment.step, fragment.lossy, fragment.replaced = 0, fragment.error_feedback(), {}
-            fragment.adopt_local_weights()
-        self.writes.mark()
+            fragment.step, fragment.lossy = 0, fragment.error_feedback()
+            fragment.starts, fragment.loads = {}, {}
+        self._note(replica.trained)
+        self._mark()
 
-    def copies(self) -> dict[str, Copies]:
+    def copies(self, names: Iterable[str] | None = None) -> dict[str, Copies]:
         """The local weights: each trained parameter with the inner optimizer's masters of it."""
-        return copies_of(self._inner, self.replica.trained)
+        trained = self.replica.trained
+        return copies_of(self._inner, trained if names is None else {n: trained[n] for n in names})
 
     def before_step(self) -> None:
         if self._exchange is None:  # else the ranks of a site could raise in different steps
             self.sites.check()
         self.replica.check_unchanged(self._inner)
         self._check_order_of_loading()
-        self._adopt_loaded_weights()
-        self._note(self.find_writes(may_wait=False))
+        written = self.writes.find_before_step()
+        for name, load in self.writes.loads.find(written).items() if self.step else ():
+            fragment = self._fragment_of[name]
+            if load.changed is not None:  # It replaces the round's earlier steps and writes.
+                fragment.starts.pop(name, None)
+            if load.changed is not None or fragment.loads.get(name, load).changed is None:
+                fragment.loads[name] = load
+        self._note(written)
         self._undo.before_step()
 
     def after_step(self) -> None:
         self._undo.after_step()
+        self._forget_undone_writes()
         self.step += 1
         delay = self._schedule.delay
         due = next((f for f in self.fragments if self._schedule.is_due(f.index, self.step)), None)
@@ -112,22 +117,21 @@ class Rounds:
             self._finish()
         if due:
             self._begin(due, "a round", overlaps=delay > 0)
-        self.writes.mark(has_only_stepped=self.step > 1)
+        self._mark()
 
     def sync(self) -> None:
-        kept = self._agree_on_replaced_weights()
-        self._finish()
-        self._adopt_loaded_weights()
+        kept = self._agree_on_written_weights()
+        self._finish(kept)
         for fragment in self.fragments:
-            own = {name: kept[name] for name in fragment.parameters if name in kept}
-            self._start_from(fragment, own)
-            is_whole = sum(part.where is None for part in own.values()) == len(fragment.parameters)
-            if is_whole:
+            if own := [name for name in fragment.parameters if name in kept]:
+                with self.sites.guard("sync()"):
+                    self.replica.reshard()
+                    fragment.keep(own, self.copies(own), f"sync() after step {self.step}")
+            if len(own) == len(fragment.parameters):
                 fragment.step = self.step
-            elif fragment.step < self.step or self._was_edited(fragment):
-                self._begin(fragment, "sync()", overlaps=False)
-                self._start_from(fragment, own)  # Momentum or a residual has moved them.
-        self.writes.mark()
+            elif fragment.step < self.step:
+                self._begin(fragment, "sync()", overlaps=False, kept=kept)
+        self._mark()
         with self.sites.guard("sync()"):
             self._undo.check()
             self.sites.agree([f"the end of sync() after step {self.step}"], self.weights.values())
@@ -135,17 +139,6 @@ class Rounds:
             shards = {n: others.pop(n) for n, p in [*others.items()] if hasattr(p, "device_mesh")}
             self.sites.merge_buffers({**self.replica.buffers(), **others}, self.step)
             self.sites.merge_shards(shards, self.step)
-
-    def find_writes(self, *, may_wait: bool = True) -> dict[str, Replacement]:
-        """Return what the script may have changed since the last step or round."""
-        if not self.step:
-            return {}
-        known: dict[str, Any] = {}
-        for fragment in self.fragments:
-            is_over = fragment is not self.in_flight and not fragment.has_failed
-            if fragment.step == self.step and is_over:
-                known |= fragment.weights
-        return self.writes.find(known, may_wait=may_wait)
 
     def wait(self) -> None:
         """Wait for the exchange in flight. If it fails, the next operation raises its error."""
@@ -159,18 +152,12 @@ class Rounds:
         self.writes.close()
         self.sites.close()
 
-    def _adopt_loaded_weights(self) -> None:
-        """Weights that were loaded before the first step are no outer gradient."""
-        if self.step == 0:
-            for fragment in self.fragments:
-                fragment.adopt_local_weights()
-
     def _check_order_of_loading(self) -> None:
         """A state sets the weights too, so another model after it would make the order matter."""
-        if not self.writes.resumed:
+        if not (loads := self.writes.loads).resumed:
             return
         with self.sites.guard("the first step after load_state_dict()"):
-            is_undone = self.sites.agree(["resuming"], flag=self.writes.has_load_undone_resume())
+            is_undone = self.sites.agree(["resuming"], flag=loads.has_undone_resume())
         if is_undone:
             raise ArgumentError(
                 "the model was loaded after DiLoCo's state, and differs from the weights in that "
@@ -178,58 +165,62 @@ class Rounds:
                 "sync() before you load them"
             )
 
-    def _note(self, found: dict[str, Replacement]) -> None:
-        """Keep changes for the next round, since the ranks do not communicate before it."""
-        copies = self.copies() if found else {}
-        for fragment in self.fragments if found else ():
-            for name in found.keys() & fragment.parameters.keys():
-                read = partial(copies[name][0].to, "cpu", copy=True)
-                fragment.replaced[name] = combined(fragment.replaced.get(name), found[name], read)
+    def _note(self, written: Collection[str]) -> None:
+        """Keep writes for the next round, since the ranks do not communicate before it."""
+        if not written:
+            return
+        with torch.inference_mode(False), torch.no_grad():
+            for name, copies in self.copies(written).items():
+                starts, weight = self._fragment_of[name].starts, self.weights[name]
+                if self.step == 0:  # These are still the initial weights.
+                    weight.copy_(values_of(self.replica.trained[name]))
+                    continue
+                if len(copies) == 1 and not follows_parameters(self._inner):
+                    self._before_writes.setdefault(name, starts.get(name))
+                starts[name] = after_write(starts.get(name), copies[0], weight.dtype)
 
-    def _agree_on_replaced_weights(self) -> dict[str, Shared]:
-        """Return the weights that all sites have replaced alike since the last step."""
+    def _forget_undone_writes(self) -> None:
+        """A step overwrites a parameter that was written without its master."""
+        for name, copies in self.copies(self._before_writes).items():
+            starts, start = self._fragment_of[name].starts, self._before_writes.pop(name)
+            if len(copies) > 1 and start is None:
+                del starts[name]
+            elif len(copies) > 1 and start is not None:
+                starts[name] = start
+
+    def _mark(self) -> None:
+        """Take the weights as they are."""
+        self.writes.mark()
+        lasts = {
+            n: s.last for f in self.fragments for n, s in f.starts.items() if s.last is not None
+        }
+        for name, copies in self.copies(lasts).items():
+            lasts[name].copy_(copies[0])
+
+    def _agree_on_written_weights(self) -> set[str]:
+        """Return the parameters that take the sites' mean, since no step has followed a write."""
         self.wait()
         self._check_order_of_loading()
         with self.sites.guard("sync()"):
-            found = self.find_writes()
-            is_changed = any(one.change for one in found.values())
-            if not self.sites.agree([f"sync() after step {self.step}"], flag=is_changed):
-                return {}
-            # A write of all weights through .data may have left some without a trace.
-            is_certain = any(one.change and one.is_certain for one in found.values())
-            unseen = Replacement(Change.EDITED if is_certain else Change.SAME, edits=ROUTINE)
-            earlier = {n: one.edits for f in self.fragments for n, one in f.replaced.items()}
-            own = {}
-            for name, copies in self.copies().items():
-                one = found.get(name, unseen)
-                own[name] = one._replace(values=copies[0], edits=one.edits + earlier.get(name, 0))
+            written = self.writes.find()
+            is_written = self.sites.agree([f"sync() after step {self.step}"], flag=bool(written))
+            if self.step == 0:
+                self._note(written)
+            if self.step == 0 or not is_written:
+                return set()
             try:
-                shared, copied = compare(self.sites, self.weights, own, {})
+                compare_loads(self.sites, self.weights, self.writes.loads.find(written))
             except ArgumentError as error:  # Nothing has changed, so it need not be final.
                 refusal = error
-            else:
-                self._note({name: found[name] for name in copied if name in found})
-                return {
-                    n: Shared(v.to("cpu", copy=True), where) for n, (v, where) in shared.items()
-                }
+            else:  # The sites' mean also suits a parameter that already had the written values.
+                differing = self.sites.differing(self.replica.trained)
+                kept = self.sites.anywhere(self.weights, written)
+                return {*kept, *self.weights.keys() - differing}
         raise ArgumentError(f"sync(): {refusal}")
 
-    def _start_from(self, fragment: Fragment, shared: dict[str, Shared]) -> None:
-        """Write these into the global and the local weights."""
-        copies = self.copies() if shared else {}
-        for name, part in shared.items():
-            if part.where is None:
-                fragment.replaced.pop(name, None)
-            part.write(fragment.weights[name])
-            part.write(copies[name][0])
-            assign(copies[name], copies[name][0])
-
-    def _was_edited(self, fragment: Fragment) -> bool:
-        """Tell whether the sites differ although no step has followed the fragment's round."""
-        with self.sites.guard("sync()"):
-            return self.sites.differ(fragment.parameters.values())
-
-    def _begin(self, fragment: Fragment, what: str, *, overlaps: bool) -> None:
+    def _begin(
+        self, fragment: Fragment, what: str, *, overlaps: bool, kept: Collection[str] = ()
+    ) -> None:
         where = f"{what} after step {self.step}"
         with self.sites.guard(where):
             self._undo.check()
@@ -240,15 +231,15 @@ class Rounds:
         else:
             fragment.exchange(where)
             self.in_flight = fragment
-            self._finish()
+            self._finish(kept)
 
-    def _finish(self) -> None:
+    def _finish(self, kept: Collection[str] = ()) -> None:
         self.wait()
         with self.sites.guard(f"the outer step after step {self.step}"):
             fragment, self.in_flight = self.in_flight, None
             if fragment is not None:
                 self.replica.reshard()
                 self._undo.before_round()
-                fragment.finish(self.outer, self.copies())
+                fragment.finish(self.outer, self.copies(), kept)
             if fragment is self.fragments[-1]:
                 self.sites.merge_buffers(self.replica.buffers(), self.step)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import compress
 from typing import Any
@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from gradwire import _core
+from gradwire._coding import codec
 from gradwire.errors import GradwireError, TransportError
 from gradwire.torch import _compat, _sparse
 from gradwire.torch._comm.agreement import DisagreementError
@@ -49,7 +50,6 @@ class Sites:
         self.compare, self.all_true = peers.compare, peers.all_true
         self._all = Session(options, peers, counters, is_private=True)
         self._all.set_error_hint("DiLoCo was not created")
-        self.maximum = self._all.maximum
         self._leaders: Session | None = None  # None unless this rank is one
         self._leader_peers = peers
         self._copies: Peers | None = None  # the ranks of this site with this shard, if several
@@ -144,35 +144,61 @@ class Sites:
             )
         return is_flagged
 
-    def differ(self, tensors: Iterable[Any]) -> bool:
-        """Tell all ranks whether two with the same shard have different values."""
-        return any(self._differences(self._slots("".join(map(digest, tensors)))))
+    def anywhere(self, names: Collection[str], own: Iterable[str]) -> list[str]:
+        """Return the names that any rank has in ``own``."""
+        flagged = set(own)
+        return list(compress(names, self._all.maximum([int(name in flagged) for name in names])))
 
-    def which_differ(self, tensors: list[Any]) -> list[bool]:
-        """The same for each tensor. None stands for one that this rank lacks."""
-        texts = ["" if tensor is None else digest(tensor) for tensor in tensors]
-        differences = self._differences([n for text in texts for n in self._slots(text)])
+    def differing(self, tensors: Mapping[str, Any]) -> list[str]:
+        """Tell all ranks in which tensors two with the same shard have different values."""
+        found = self._differences([n for t in tensors.values() for n in self._slots(digest(t))])
         count = self._shard_count
-        return [any(differences[k : k + count]) for k in range(0, len(differences), count)]
+        return [name for k, name in enumerate(tensors) if any(found[k * count : (k + 1) * count])]
 
-    def equal_elements(self, tensor: Any, marked: Any) -> tuple[Any, Any]:
-        """Return masks of the elements in which all sites agree, and of those that any has marked.
-
-        It sends them uncompressed. marked: a mask, or None.
-        """
-        own = tensor.cpu().contiguous()
-        first = own.clone()
-        kinds = torch.zeros(own.shape, dtype=torch.uint8, device="cpu")
-        if marked is not None:
-            kinds.copy_(marked)
+    def agree_in(self, tensor: Any, mask: Any) -> bool:
+        """Tell whether all sites are equal wherever any has set its mask, which may be None."""
+        own = tensor.contiguous()
+        first, differs = own.clone(), torch.zeros(own.shape, dtype=torch.uint8, device="cpu")
 
         def compare(leaders: Peers) -> None:
             leaders.broadcast(first.view(-1).view(torch.uint8))
-            leaders.all_reduce(kinds.masked_fill_(first != own, 2), dist.ReduceOp.MAX)
-            self._counters.add_plain(own.nbytes + kinds.nbytes, leaders.take_wait_s())
+            leaders.all_reduce(differs.copy_(first != own), dist.ReduceOp.MAX)
+            self._counters.add_plain(own.nbytes + differs.nbytes, leaders.take_wait_s())
 
-        self._between_sites(compare, kinds)
-        return kinds < 2, kinds == 1
+        if own.numel():
+            self._between_sites(compare, differs)
+        return self.all_true(mask is None or not differs[mask].any())
+
+    def take_means(self, weights: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+        """Set global weights to the sites' means of ``own``, exactly where those are equal."""
+        unequal = [name for name in self.differing(own) if own[name].numel()]
+        for name in own.keys() - unequal:
+            weights[name].copy_(own[name])
+        if unequal and self._leaders is not None:
+            self._average_deltas([weights[n] for n in unequal], [own[n] for n in unequal])
+        if self._copies is not None:
+            for name in unequal:
+                self._copies.broadcast(weights[name])
+
+    def _average_deltas(self, weights: list[Any], own: list[Any]) -> None:
+        """Each leader broadcasts lossless deltas, which are small if few elements have changed."""
+        peers = self._leader_peers
+        frames = [codec.compress(x, reference=w) for x, w in zip(own, weights, strict=True)]
+        table = peers.all_gather(torch.tensor(list(map(len, frames)), device="cpu")).tolist()
+        firsts, sums = [], [torch.zeros_like(weight) for weight in weights]
+        for site, sizes in enumerate(table):
+            data = bytearray().join(frames) if site == peers.rank else bytearray(sum(sizes))
+            peers.broadcast(joined := torch.frombuffer(data, dtype=torch.uint8), site)
+            for k, frame in enumerate(joined.split(sizes)):
+                values = codec.decompress(
+                    frame.numpy(), reference=weights[k], max_output=own[k].nbytes, framework="torch"
+                )
+                if site == 0:
+                    firsts.append(values)
+                sums[k] += values - firsts[k]
+        for weight, first, total in zip(weights, firsts, sums, strict=True):
+            torch.add(first, total.div_(peers.world), out=weight)
+        self._counters.add_plain(sum(map(len, frames)), peers.take_wait_s())
 
     def broadcast(self, tensors: list[Any]) -> None:
         """Copy the first site's tensors to all. Those that are equal already are not sent."""
