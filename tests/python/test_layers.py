@@ -14,7 +14,7 @@ FRONT_ENDS = {
 #: The members of a set do not import each other.
 LAYERS = [
     {
-        *("_compat", "_stats", "_layout", "_packing", "_sampling", "_extension", "reference"),
+        *("_compat", "_stats", "_layout", "_packing", "_extension", "reference"),
         *("_config.spec", "_sparse"),
     },
     {"_comm"},

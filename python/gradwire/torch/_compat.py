@@ -347,6 +347,16 @@ def is_view(tensor: Any) -> bool:
     return bool(tensor._is_view())
 
 
+def stored_values(tensor: Any) -> Any:
+    """Return a dense tensor itself, and a sparse one's values without coalescing them."""
+    return tensor._values() if tensor.is_sparse else tensor.to_dense()
+
+
+def view_base(tensor: Any) -> Any:
+    """Return the tensor that a view was taken of, and any other tensor itself."""
+    return tensor if tensor._base is None else tensor._base
+
+
 def sparse_entries(tensor: Any) -> int:
     return int(tensor._nnz())
 

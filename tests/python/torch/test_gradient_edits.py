@@ -4,7 +4,6 @@ import copy
 import operator
 import os
 import pickle
-import random
 from functools import partial
 
 import numpy as np
@@ -13,7 +12,6 @@ import torch
 import torch.distributed as dist
 from gradwire import ArgumentError
 from gradwire.torch import ShardedOptimizer, attach, attach_pipeline
-from gradwire.torch._frontends.zero.edits import EditWatch
 from ranks import run_ranks, successes
 from torch import nn
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
@@ -40,6 +38,17 @@ def clip_largest_element(model):
     gradient.data.clamp_(-limit, limit)
 
 
+def scale_by_joint_norm(model):
+    """The factor is 1, and comes from a norm that the ranks have combined."""
+    norm = nn.utils.get_total_norm([p.grad for p in model.parameters()])
+    dist.all_reduce(norm)
+    nn.utils.clip_grads_with_norm_(model.parameters(), 1e4, norm)
+
+
+def write_through_numpy(model):
+    model[0].weight.grad.view(torch.uint8).numpy()[5, 8] ^= 1
+
+
 SCALING = {
     "none": lambda model: None,
     "divided": each(lambda p: p.grad.div_(3)),
@@ -60,8 +69,18 @@ SCALING = {
     "as a slice": each(lambda p: operator.setitem(p.grad, slice(None), p.grad[:].div_(2))),
     "after its norm": each(lambda p: (p.grad.norm(), p.grad.div_(torch.tensor(3)).mul_(1))),
     "only read": each(lambda p: (p.grad.clone().clamp_(0), p.grad.abs().max(), p.grad.tolist())),
+    "by 1 after its norm": each(lambda p: (p.grad.norm(), p.grad.mul_(75 / torch.tensor(75)))),
+    "by a new tensor": each(lambda p: p.grad.mul_(p.grad.new_tensor(0.5))),
+    "by a joint norm": scale_by_joint_norm,
+    "with out=": each(lambda p: torch.div(p.grad, 3, out=p.grad)),
+    "by operators": each(lambda p: operator.itruediv(operator.imul(p.grad, 2), 3)),
+    "transposed": each(lambda p: p.grad.t().div_(3)),
+    "infinite norm": clip_norm(torch.inf),
+    "infinite values": clip_value(torch.inf),
+    "infinite limits": each(lambda p: p.grad.clamp_(-torch.inf, torch.inf).clip_(max=torch.inf)),
+    "read through NumPy": each(lambda p: p.grad.view(torch.uint8).numpy().max()),
 }
-#: These change no value that is sampled, or none at all.
+#: These change one value, or none at all.
 IDLE = {
     "norm below its limit": clip_norm(1e4),
     "values below their limit": clip_value(1e4),
@@ -70,6 +89,11 @@ IDLE = {
     "mask of ones": each(lambda p: p.grad.div_(3).mul_(torch.ones_like(p))),
     "replaced by a masked one": each(lambda p: setattr(p, "grad", p.grad * torch.ones_like(p))),
     "no NaN": each(lambda p: p.grad.nan_to_num_()),
+    "no NaN, with out=": each(lambda p: torch.nan_to_num(p.grad, out=p.grad)),
+    "no NaN, replaced": each(lambda p: setattr(p, "grad", p.grad.nan_to_num())),
+    "own factor of 1": each(lambda p: p.grad.div_(p.grad.abs().max().clamp(min=1e4) / 1e4)),
+    "one finite limit": each(lambda p: p.grad.clamp_(-torch.inf, 1e4)),
+    "one bit through NumPy": write_through_numpy,
     "faint decay": each(lambda p: p.grad.add_(p.detach(), alpha=1e-30)),
 }
 OTHERS = {
@@ -79,6 +103,7 @@ OTHERS = {
     "sign": each(lambda p: setattr(p, "grad", p.grad.sign())),
     "magnitude": each(lambda p: p.grad.abs_()),
     "normalized": each(lambda p: p.grad.data.div_(p.grad.norm())),
+    "by its norm as a float": each(lambda p: p.grad.div_(p.grad.double().norm().item())),
     "by rank": each(lambda p: p.grad.mul_(1 + dist.get_rank())),
 }
 
@@ -355,25 +380,227 @@ def test_any_edit_of_a_mean_or_in_a_hook_gives_ddps_weights(check):
     successes(run_ranks(check, 2))
 
 
-@pytest.mark.parametrize("dtype", DTYPES)
-def test_rounding_underflow_and_overflow_are_not_taken_for_an_edit(dtype):
-    draw = random.Random(0)
-    torch.manual_seed(0)
-    parameters = [nn.Parameter(torch.zeros(n, dtype=dtype)) for n in (1, 2, 63, 1000) * 8]
-    watch = EditWatch(is_enabled=True)
-    for parameter in parameters:
-        watch.add(parameter)
-    for _ in range(25):
-        factors, ranks = [2 ** draw.uniform(-16, 0) for _ in range(3)], []
-        for _ in range(4):
-            gradients = [
-                (torch.randn(len(p)).relu() * 2 ** draw.uniform(-30, 16)).to(p) for p in parameters
-            ]
-            torch.autograd.backward(parameters, gradients)
-            for parameter in parameters:
-                parameter.grad.mul_(factors[0]).div_(-1 / factors[1]).mul_(factors[2])
-            ranks.append(watch.numbers())
-            for parameter in parameters:
-                parameter.grad = None
-        joined = [max(column) for column in zip(*ranks, strict=True)]
-        assert watch.conflicts(joined, pytest.fail) == []
+def hand_over(model, step, way):
+    """Compute in a bfloat16 copy, and give its gradients to the master weights."""
+    half = copy.deepcopy(model).bfloat16()
+    backward(half, step)
+    for master, p in zip(model.parameters(), half.parameters(), strict=True):
+        way(master, p.grad)
+
+
+def assigned(master, gradient):
+    master.grad = gradient.float()
+
+
+def copied(master, gradient):
+    if master.grad is None:
+        master.grad = torch.empty_like(master)
+    master.grad.copy_(gradient)
+
+
+def accumulated(master, gradient):
+    if master.grad is None:
+        master.grad = torch.zeros_like(master)
+    master.grad += gradient / 2
+    master.grad += gradient / 2
+
+
+def check_masters(rank, world, way):
+    model, optimizer = sharded(layers())
+    for name, edit in (OTHERS | IDLE).items():
+        if name != "faint decay":  # Any addend may be another batch's gradient.
+            optimizer.zero_grad()
+            hand_over(model, 0, way)
+            edit(model)
+            with pytest.raises(ArgumentError, match="changed after backward"):
+                optimizer.step()
+            assert torch.equal(weights(model), weights(layers())), name
+
+    plain = layers()
+    reference = torch.optim.SGD(plain.parameters(), lr=0.125)
+    for step, (name, edit) in enumerate(SCALING.items()):
+        plain.load_state_dict(model.state_dict())
+        for module, stepper in [(model, optimizer), (plain, reference)]:
+            stepper.zero_grad(set_to_none=way is assigned)
+            hand_over(module, step, way)
+            for p in plain.parameters() if module is plain else ():
+                dist.all_reduce(p.grad.div_(world))
+            edit(module)
+            stepper.step()
+        torch.testing.assert_close(weights(model), weights(plain), msg=name)
+    hand_over(model, 0, way)
+    clip_norm(1e4)(model)
+    with pytest.raises(ArgumentError, match="changed after backward"):
+        optimizer.step()
+
+
+@pytest.mark.parametrize("way", [assigned, copied, accumulated])
+def test_gradients_that_a_loop_gives_to_master_weights_are_judged_like_others(way):
+    successes(run_ranks(check_masters, 2, way))
+
+
+def check_unseen_gradients(rank, world):
+    model, optimizer = sharded(layers())
+    train(model, optimizer, SCALING["none"])
+    optimizer.zero_grad()
+    hand_over(model, 0, assigned)
+    optimizer.step()
+    hand_over(model, 0, assigned)
+    clip_norm(0.01)(model)
+    with pytest.raises(ArgumentError, match=r"clone\(\)"):
+        optimizer.step()
+
+
+def test_after_backward_passes_a_gradient_from_elsewhere_must_not_have_been_written():
+    successes(run_ranks(check_unseen_gradients, 2))
+
+
+def check_watched_parameters(rank, world):
+    masters = [nn.Parameter(torch.ones(3)), torch.ones(3, requires_grad=True)]
+    expected = [(type(p), repr(p)) for p in masters]
+    optimizer = ShardedOptimizer(torch.optim.SGD, masters, lr=0.5)
+    for p, (kind, text) in zip(masters, expected, strict=True):
+        assert type(copy.deepcopy(p)) is type(pickle.loads(pickle.dumps(p))) is kind
+        assert (repr(p), type(p * 2)) == (text, torch.Tensor)
+        p.grad = torch.full((3,), float(rank))
+    optimizer.step()
+    assert [p.tolist() for p in masters] == [[0.75] * 3] * 2
+    masters[0].sum().backward()
+    assert type(masters[0]) is nn.Parameter
+    optimizer.close()
+    assert type(masters[1]) is torch.Tensor
+
+
+def test_parameters_behave_as_before_while_assignments_are_watched():
+    successes(run_ranks(check_watched_parameters, 2))
+
+
+def check_compiled(rank, world):
+    graphs = []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph
+
+    model, optimizer = sharded(layers())
+    compiled = torch.compile(model, backend=backend, fullgraph=True)
+    expected = train(*replicated(layers()), SCALING["divided"])
+    torch.testing.assert_close(train(compiled, optimizer, SCALING["divided"]), expected)
+    assert len(graphs) == 1
+    total = torch.compile(lambda gradients: sum(g.norm() for g in gradients), backend="eager")
+    train(model, optimizer, lambda m: total([p.grad for p in m.parameters()]))
+    clamp = torch.compile(lambda gradient: gradient.clamp_(0), backend="eager")
+    with pytest.raises(ArgumentError, match="changed after backward"):
+        train(model, optimizer, lambda m: clamp(m[0].weight.grad))
+
+
+@pytest.mark.slow
+def test_a_model_is_compiled_once_and_compiled_clipping_is_refused():
+    successes(run_ranks(check_compiled, 2))
+
+
+def check_flat_buffer(rank, world):
+    def flatten(model):
+        flat = torch.zeros(len(weights(model)))
+        parts = flat.split([p.numel() for p in model.parameters()])
+        for p, part in zip(model.parameters(), parts, strict=True):
+            p.grad = part.view_as(p)
+        return flat
+
+    model, optimizer = sharded(layers())
+    flat = flatten(model)
+    for step in range(3):
+        backward(model, 7)
+        flat.zero_()
+        backward(model, step)
+        flat /= 3
+        optimizer.step()
+    expected = train(*replicated(layers()), SCALING["divided"])
+    torch.testing.assert_close(weights(model), expected)
+    for edit in (lambda: flat.clamp_(-1e4, 1e4), lambda: flat.div_(flat.norm()), flat[9:10].zero_):
+        flat.zero_()
+        backward(model)
+        edit()
+        with pytest.raises(ArgumentError, match="changed after backward"):
+            optimizer.step()
+
+
+def check_uneven_passes(rank, world):
+    """Rank 1 reaches the second layer only in the middle pass. The loop keeps a running mean."""
+    results = []
+    for is_sharded in (True, False):
+        model = layers()
+        optimizer = sharded(model)[1] if is_sharded else torch.optim.SGD(model.parameters(), 0.125)
+        for step in range(3):
+            backward(model if rank == 0 or step == 1 else model[:1], step)
+            each(lambda p, n=step + 2: p.grad.div_(n))(model)
+        for p in () if is_sharded else model.parameters():
+            dist.all_reduce(p.grad.div_(world))
+        optimizer.step()
+        results.append(weights(model))
+    torch.testing.assert_close(*results)
+
+    model, optimizer = sharded(layers())
+    for step in range(3):
+        backward(model, step)
+        if step == 1:
+            OTHERS["by its norm as a float"](model)
+    with pytest.raises(ArgumentError, match="changed after backward"):
+        optimizer.step()
+
+
+def check_overflow_under_an_infinite_limit(rank, world):
+    model, optimizer = sharded(layers())
+    scaler = torch.amp.GradScaler("cpu", 8.0)
+    backward(model, factor=scaler.scale(torch.tensor(torch.inf if rank else 1.0)))
+    scaler.unscale_(optimizer)
+    clip_norm(torch.inf)(model)
+    scaler.step(optimizer)
+    scaler.update()
+    assert scaler.get_scale() == 4
+    assert torch.equal(weights(model), weights(layers()))
+
+
+def check_sparse_gradients(rank, world):
+    table = nn.Embedding.from_pretrained(torch.zeros(3, 2), freeze=False, sparse=True)
+    optimizer = ShardedOptimizer(torch.optim.SGD, table.parameters(), lr=1.0)
+    scaler = torch.amp.GradScaler("cpu", 8.0)
+    scaler.scale(table(torch.tensor([rank, rank])).sum()).backward()
+    scaler.unscale_(optimizer)
+    table.weight.grad = table.weight.grad.coalesce().div_(2)
+    scaler.step(optimizer)
+    assert table.weight.tolist() == [[-0.5, -0.5], [-0.5, -0.5], [0, 0]]
+
+
+def check_sharpness_aware_steps(rank, world):
+    """A rank's own gradient may move its weights for a while, and weigh its loss."""
+    results = []
+    for is_sharded in (True, False):
+        model = layers()
+        optimizer = sharded(model)[1] if is_sharded else torch.optim.SGD(model.parameters(), 0.125)
+        backward(model)
+        norm = nn.utils.get_total_norm([p.grad for p in model.parameters()])
+        kept = copy.deepcopy(model.state_dict())
+        each(lambda p, norm=norm: p.data.add_(p.grad * (0.05 / norm)))(model)
+        model.zero_grad()
+        backward(model, factor=1 / norm)
+        model.load_state_dict(kept)
+        for p in () if is_sharded else model.parameters():
+            dist.all_reduce(p.grad.div_(world))
+        optimizer.step()
+        results.append(weights(model))
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        check_flat_buffer,
+        check_uneven_passes,
+        check_overflow_under_an_infinite_limit,
+        check_sparse_gradients,
+        check_sharpness_aware_steps,
+    ],
+)
+def test_less_common_loops_are_judged_by_their_calls(check):
+    successes(run_ranks(check, 2))

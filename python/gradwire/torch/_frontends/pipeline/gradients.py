@@ -17,7 +17,7 @@ from gradwire.torch._frontends.pipeline.grid import Grid
 from gradwire.torch._frontends.pipeline.plan import Plan, local
 from gradwire.torch._frontends.pipeline.replicas import Replicas
 from gradwire.torch._layout import BucketTensor, Layout, dtype_name
-from gradwire.torch._loop.trace import note_sums
+from gradwire.torch._loop.sums import note_sums
 from gradwire.torch._session.joining import join
 from gradwire.torch._session.session import Session
 from gradwire.torch._stats import Counters

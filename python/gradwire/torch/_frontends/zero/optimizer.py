@@ -109,9 +109,9 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         A parameter without a gradient on any rank is skipped; if only some ranks have one, the
         others count as zeros. ``.grad`` keeps this rank's own gradient. Under a GradScaler, all
         ranks skip the step and lower their scale if any of them overflows.
-        Raises ArgumentError on every rank if a gradient was changed after ``backward()``, as by
-        ``torch.nn.utils.clip_grad_norm_``, unless all ranks have multiplied it by the same factor.
-        Clipping and masks are refused even in a step in which they change nothing.
+        Raises ArgumentError on every rank if a gradient was edited after ``backward()`` or its
+        assignment, as by ``torch.nn.utils.clip_grad_norm_``, even to no effect. All ranks may
+        multiply it by the same factor, unless that is computed from a rank's own gradients.
         Raises a GradwireError on every rank when one fails; it says whether parameters changed.
         """
         # A GradScaler sets both, and deletes them only if this method returns.
@@ -120,7 +120,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        with torch.no_grad():
+        with torch.no_grad(), _compat.without_torch_functions():
             self._step(**scaling)
         self.__dict__.update(scaling.items())
         self._counters.add_step()
@@ -131,7 +131,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         """Clear the gradients, as any optimizer does."""
         super().zero_grad(set_to_none)
         if self._reducer is not None:
-            self._reducer.edits.forget()
+            self._reducer.edits.note_zero_grad()
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> Any:
         """Clip the mean gradient, as ``torch.nn.utils.clip_grad_norm_`` does under DDP.
@@ -143,7 +143,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         max_norm, norm_type = float(max_norm), float(norm_type)
         if self._uneven is not None:
             self._uneven.announce("clip_grad_norm_", max_norm, norm_type)
-        with torch.no_grad():
+        with torch.no_grad(), _compat.without_torch_functions():
             reducer.reduce([f"clip_grad_norm_({max_norm}, {norm_type})"], self._expected_scale)
             _check_norm(max_norm, norm_type)
             self.gradient_norm = reducer.clip(max_norm, norm_type, is_early=True)
@@ -346,7 +346,7 @@ class ShardedOptimizer(Reporting, torch.optim.Optimizer):  # type: ignore[misc]
         scaler = "no GradScaler" if found_inf is None else f"a GradScaler with scale {scale}"
         self._expected_scale = None if found_inf is None else 1.0
         reducer.reduce(["step()", scaler, *self._option_lines()], self._expected_scale and scale)
-        reducer.edits.forget()
+        reducer.edits.end_step()
         self._consolidated = None
         if found_inf is not None and reducer.unscale(scale, bool(found_inf)):
             reducer.discard()

@@ -15,6 +15,7 @@ import torch
 from torch.nn import functional
 
 from gradwire.errors import ArgumentError
+from gradwire.torch import _compat
 from gradwire.torch._layout import (
     ALL_GATHER,
     EXCHANGED,
@@ -160,7 +161,8 @@ class Bucket:
         return [one.parameter for one in self.owned]
 
     def gradients(self) -> list[Any]:
-        return [None if p.grad is None else p.grad.detach() for p in self.parameters()]
+        with _compat.without_torch_functions():  # Packing them is none of the loop's calls.
+            return [None if p.grad is None else p.grad.detach() for p in self.parameters()]
 
     def is_dense(self) -> bool:
         return all(g is None or g.layout == torch.strided for g in self.gradients())

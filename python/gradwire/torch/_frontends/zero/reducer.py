@@ -126,9 +126,9 @@ class Reducer:
         loss_scale: None without a GradScaler, and 1.0 after its ``unscale_``.
         """
         self._session.call(lines[0], lambda _: self._follow_parameters())
-        is_due, least, minus_most, *joined = self.agree(lines)
-        conflicts = self.edits.conflicts([least, minus_most], self._maximum)
-        self.edits.is_tracing = not (conflicts and self._check_edits(conflicts))
+        is_due, most, minus_least, *joined = self.agree(lines)
+        if conflicts := self.edits.conflicts([most, minus_least], self._maximum):
+            self._check_edits(conflicts)
         if is_due and self.lossy is not None and self._clipped is not None:
             self.lossy.lossy.discard(o.name for o in self._owned if o.run.grad is not None)
         if is_due:
@@ -144,15 +144,15 @@ class Reducer:
         session = self._session
         return session.call("comparing gradients", lambda _: session.maximum(list(numbers)))
 
-    def _check_edits(self, conflicts: list[int]) -> bool:
+    def _check_edits(self, conflicts: list[int]) -> None:
         """Raise unless these gradients are the same on all ranks, as DDP around the model has them.
 
-        They are then their own mean, and any edit is right. Returns False if they are only zeros.
+        They are then their own mean, and any edit is right.
         """
         gradients = [one.parameter.grad for one in self._owned]
         unequal, has_values = self._compare([gradients[k] for k in conflicts])
         if not has_values:  # Zeros are equal without DDP too, so the other gradients decide.
-            others, has_values = self._compare(gradients)
+            others, _ = self._compare(gradients)
             unequal = [any(others)] * len(conflicts)
         if any(unequal):
             raise ArgumentError(
@@ -161,9 +161,10 @@ class Reducer:
                 "done. With ShardedOptimizer, .grad is this rank's own gradient and not the mean. "
                 "Clip with max_norm= or optimizer.clip_grad_norm_() instead of torch.nn.utils. Use "
                 "the optimizer's weight_decay=, and put other penalties into the loss. Mask in "
-                "parameter.register_hook(), and under powersgd also mask the weights after step()"
+                "parameter.register_hook(), and under powersgd also mask the weights after step(). "
+                "Scale by PyTorch's own calls, outside compiled code. Assign gradients from "
+                "elsewhere after optimizer.zero_grad(), as a clone() if they were written in place"
             )
-        return has_values
 
     def _compare(self, gradients: list[Any]) -> tuple[list[bool], bool]:
         """Tell which differ between the ranks, and whether any is not zero."""
