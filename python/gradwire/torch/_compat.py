@@ -331,6 +331,12 @@ def all_values(tensors: Iterable[Any]) -> list[Any]:
     return [t if type(t) in plain and not t.is_complex() else values_of(t) for t in tensors]
 
 
+def outside_compiler[Function: Callable[..., Any]](function: Function) -> Function:
+    """``torch.compiler.disable``, which imports the compiler only at the first call."""
+    disabled: Function = torch._disable_dynamo(function)
+    return disabled
+
+
 def no_grad[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate like ``torch.no_grad()``, with a type that does not depend on PyTorch's."""
     decorated: Function = torch.no_grad()(function)

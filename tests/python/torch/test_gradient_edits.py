@@ -485,7 +485,9 @@ def check_compiled(rank, world):
     model, optimizer = sharded(layers())
     compiled = torch.compile(model, backend=backend, fullgraph=True)
     expected = train(*replicated(layers()), SCALING["divided"])
-    torch.testing.assert_close(train(compiled, optimizer, SCALING["divided"]), expected)
+    divide = torch.compile(lambda gradient: gradient.div_(3), backend="eager")
+    found = train(compiled, optimizer, each(lambda p: divide(p.grad)))
+    torch.testing.assert_close(found, expected)
     assert len(graphs) == 1
     total = torch.compile(lambda gradients: sum(g.norm() for g in gradients), backend="eager")
     train(model, optimizer, lambda m: total([p.grad for p in m.parameters()]))
@@ -495,7 +497,7 @@ def check_compiled(rank, world):
 
 
 @pytest.mark.slow
-def test_a_model_is_compiled_once_and_compiled_clipping_is_refused():
+def test_a_model_is_compiled_once_and_compiled_edits_are_judged():
     successes(run_ranks(check_compiled, 2))
 
 

@@ -78,6 +78,7 @@ class EditWatch:
         """The loop may now assign gradients, such as its own sums of the earlier ones."""
         self._produced, self._accumulated = {}, set()  # A pass may have failed halfway.
 
+    @_compat.outside_compiler
     def end_step(self) -> None:
         self.note_zero_grad()
         self._tracer.end()
@@ -89,6 +90,7 @@ class EditWatch:
             if id(parameter) in ids and parameter.numel() and parameter.grad is not None:
                 self._tracer.begin(parameter.grad, _PASS)
 
+    @_compat.outside_compiler
     def numbers(self) -> list[int]:
         """Return two numbers, whose maximum over all ranks ``conflicts`` needs."""
         terms = [self._terms(k) or self._unseen(k) for k in range(len(self._parameters))]
@@ -134,6 +136,7 @@ class EditWatch:
         is_written = _compat.version_counter(gradient) > 0
         return Terms((), is_edited=is_written and gradient.to_dense().any())
 
+    @_compat.outside_compiler
     def _note_computed(self, k: int, gradient: torch.Tensor) -> None:
         """``autograd.grad`` calls this hook too, but accumulates nothing."""
         assignments.release(self._parameters[k])
@@ -151,6 +154,7 @@ class EditWatch:
             self._pass = number
             _compat.after_outermost_backward(self._end_pass)
 
+    @_compat.outside_compiler
     def _end_pass(self) -> None:
         for k, reference in self._computed.items():
             gradient = reference()

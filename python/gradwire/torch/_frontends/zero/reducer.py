@@ -162,8 +162,8 @@ class Reducer:
                 "Clip with max_norm= or optimizer.clip_grad_norm_() instead of torch.nn.utils. Use "
                 "the optimizer's weight_decay=, and put other penalties into the loss. Mask in "
                 "parameter.register_hook(), and under powersgd also mask the weights after step(). "
-                "Scale by PyTorch's own calls, outside compiled code. Assign gradients from "
-                "elsewhere after optimizer.zero_grad(), as a clone() if they were written in place"
+                "Scale in place, with mul_() or div_(). Assign gradients from elsewhere after "
+                "optimizer.zero_grad(), as a clone() if they were written in place"
             )
 
     def _compare(self, gradients: list[Any]) -> tuple[list[bool], bool]:

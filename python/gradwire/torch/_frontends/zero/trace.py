@@ -1,7 +1,7 @@
 """Follows a loop's calls on its gradients, and on all that it computes from them, until the step.
 
 For that time their class is a subclass of ``Tensor``, which notes each call and changes none. A
-write without such a call, as through NumPy or by compiled code, shows in a hash of the gradient.
+write without such a call, as through NumPy or by a custom kernel, shows in a hash of the gradient.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ class Tracer:
     def __init__(self) -> None:
         self._tensors: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
+    @_compat.outside_compiler
     def begin(self, gradient: torch.Tensor, terms: Terms) -> None:
         """Trace a gradient, and the flat buffer that it may be a view of."""
         with _compat.without_torch_functions():
@@ -108,8 +109,8 @@ class _Traced(torch.Tensor):  # type: ignore[misc]
         cls, function: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         with _compat.without_torch_functions():
-            if torch.compiler.is_compiling():
-                return function(*args, **(kwargs or {}))
+            if torch.compiler.is_compiling() and not _is_in_place(function.__name__):
+                return function(*args, **(kwargs or {}))  # Only a write is worth a graph break.
             return _call(function, args, kwargs or {})
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -132,6 +133,7 @@ class _Traced(torch.Tensor):  # type: ignore[misc]
 _PLAIN = (torch.Tensor, _Traced)
 
 
+@_compat.outside_compiler
 def _call(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     called = getattr(function, "__name__", "").partition(".")[0]
     if called in ("__get__", "__set__"):  # of a property
@@ -139,7 +141,7 @@ def _call(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
             return function(*args, **kwargs)
         called = "data" if called == "__get__" else "copy_"
     name = called.removeprefix("_foreach_").strip("_")
-    is_write = (called.endswith("_") and not called.endswith("__")) or kwargs.get("inplace")
+    is_write = _is_in_place(called) or kwargs.get("inplace")
     operands = [*args, *(kwargs[key] for key in ("input", "tensor", "other") if key in kwargs)]
     if name in _COLLECTIVES:  # A norm is no longer this rank's own.
         if (trace := _trace_of(operands[0])) and trace.terms and trace.terms.is_edited is True:
@@ -169,6 +171,10 @@ def _call(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
             trace.tracer.follow(tensor, trace)
         trace.set(tensor, terms)
     return result
+
+
+def _is_in_place(name: str) -> bool:
+    return name.endswith("_") and not name.endswith("__")
 
 
 def _selected(tensor: Any, index: Any) -> Any:
@@ -205,13 +211,13 @@ def _writes(
 def _follow_result(name: str, operands: list[Any], options: dict[str, Any], result: Any) -> None:
     if type(result) is not torch.Tensor or not (source := _source([*operands, *options.values()])):
         return
-    first = operands[0] if operands else None
-    if (trace := _trace_of(first)) is not None:
-        if name in _ALIASES or _compat.view_base(result) is _compat.view_base(first):
-            is_whole = first._is_whole and (name in _ALIASES or result.numel() == first.numel())
-            if is_whole or not trace.parts:
-                trace.tracer.follow(result, trace, is_whole=is_whole)
-            return
+    first: Any = operands[0] if operands else None
+    trace = _trace_of(first)
+    if trace and (name in _ALIASES or _compat.view_base(result) is _compat.view_base(first)):
+        is_whole = first._is_whole and (name in _ALIASES or result.numel() == first.numel())
+        if is_whole or not trace.parts:
+            trace.tracer.follow(result, trace, is_whole=is_whole)
+        return
     terms = derive(name, operands, options, terms_of)
     # A loss or a weight that is computed from gradients has gradients of its own.
     if terms and not (result.requires_grad and (terms.is_edited is True or terms.is_mixed)):
