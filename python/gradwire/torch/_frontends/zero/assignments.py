@@ -16,8 +16,9 @@ def watch(parameter: Any, on_gradient: Callable[[torch.Tensor], None]) -> Callab
 
     Its class is a subclass meanwhile, so release it once a backward pass has reached it.
     """
-    if type(parameter) in (torch.Tensor, torch.nn.Parameter):
-        parameter.__class__ = _watched(type(parameter))
+    plain: Any = type(parameter)
+    if plain in (torch.Tensor, torch.nn.Parameter):
+        parameter.__class__ = _watched(plain)
     _watchers[id(parameter)] = on_gradient
 
     def end() -> None:

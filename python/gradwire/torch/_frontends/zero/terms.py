@@ -87,7 +87,8 @@ def derive(
         case "lerp", first, second, numbers.Real() as weight:
             return scaled(addend(first), 1 - weight).plus(scaled(addend(second), weight))
         case "clamp" | "clamp_min" | "clamp_max", first, *limits:
-            low, high, *_ = *([None] if name == "clamp_max" else []), *limits, None, None
+            given: list[Any] = [None, *limits] if name == "clamp_max" else limits
+            low, high = [*given, None, None][:2]
             pairs = (options.get("min", low), -math.inf), (options.get("max", high), math.inf)
             if all(limit is None or _is_constant(limit, idle) for limit, idle in pairs):
                 return own(first)
