@@ -73,7 +73,7 @@ std::string advice_on(const std::string& field, std::span<const std::string> ten
   return nearest_tensor(field, tensors);
 }
 
-/// Throws if earlier rules take all tensors of a rule. Among lossless rules that changes no result.
+/// Throws if earlier rules take all tensors of a rule, and so change a result.
 void check_none_hidden(std::span<const lossy::RuleLine> lines,
                        std::span<const std::string> tensors) {
   std::vector<std::size_t> rules(tensors.size());
@@ -83,8 +83,9 @@ void check_none_hidden(std::span<const lossy::RuleLine> lines,
       const auto matches = [&](const auto& field) { return matches_pattern(field, tensors[t]); };
       if (std::ranges::none_of(lines[k].names, matches)) continue;
       if (rules[t] == 0) rules[t] = k;
-      if (lossy::is_registered(lines[k].spec) || lossy::is_registered(lines[rules[t]].spec))
-        changed = t;
+      const std::string& taken = lines[rules[t]].spec;
+      const bool is_lossy = lossy::is_registered(lines[k].spec) || lossy::is_registered(taken);
+      if (is_lossy && taken != lines[k].spec) changed = t;
     }
     if (!changed || std::ranges::find(rules, k) != rules.end()) continue;
     fail(ErrorKind::invalid_argument,

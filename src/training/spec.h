@@ -19,8 +19,8 @@ struct TrainingSpec {
   static TrainingSpec parse(std::string_view text);
 
   /// Throws invalid_argument, with the nearest name, if a rule or one of its fields matches none of
-  /// a model's tensors. It also throws if earlier rules take all tensors of a rule, unless all of
-  /// them are lossless. A field that is a tensor's name then stands for that tensor alone.
+  /// a model's tensors. It also throws if earlier rules take all tensors of a rule, unless they
+  /// have its spec or all are lossless. A field that is a tensor's name then stands for it alone.
   void bind_rules(std::span<const std::string> tensors);
   /// This spec for a model that has lossy rules elsewhere, so that a LossyState runs it.
   TrainingSpec beside_lossy_rules() const;

@@ -103,6 +103,8 @@ TEST(TrainingSpec, RefusesARuleThatEarlierOnesHide) {
   EXPECT_THAT(error_of("topk\nlossless\t*\nqsgd\tb"), HasSubstr("rule 2 (qsgd) never"));
   EXPECT_THAT(plan_of_rules("topk\nlossless\t*\nhhuff\ta", {"a"}),
               ElementsAre(Pair("a", "lossless")));
+  EXPECT_THAT(plan_of_rules("topk\nqsgd\t*\nQSGD( )\ta", {"a"}), ElementsAre(Pair("a", "qsgd")));
+  EXPECT_THAT(error_of("topk\nqsgd\ta\ndgc\tb\nqsgd\t?"), HasSubstr("as rule 2 takes 'b'"));
 }
 
 TEST(TrainingSpec, TakesCommentsAndSpacesForTabs) {

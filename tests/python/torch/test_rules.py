@@ -153,6 +153,11 @@ def test_bad_rules_are_refused(rules: Any, words: str) -> None:
     assert words in str(caught.value)
 
 
+def test_rules_with_the_same_spec_may_overlap() -> None:
+    rules = [Rule(min_elements=1, spec="topk"), Rule(role="embedding", spec=" topk( )")]
+    assert set(matched(rules, Reader()).values()) == {1}
+
+
 def test_patterns_match_what_fnmatch_does() -> None:
     draw = random.Random(0)
     items = [

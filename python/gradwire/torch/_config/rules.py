@@ -79,11 +79,17 @@ class Rules:
             if not (met := list(filter(rule.matches, parameters))):
                 raise ArgumentError(f"{_name(k, rule)}: {_no_match(rule, parameters)}")
             groups = [self._groups.setdefault(parameter.tensor, k) for parameter in met]
-            # Among lossless rules, the order changes no result.
-            if k not in groups and any(self.parsed[g - 1].is_lossy for g in (k, *groups)):
+            if k in groups:
+                continue
+            own = self.parsed[k - 1]
+            for parameter, group in zip(met, groups, strict=True):
+                taken = self.parsed[group - 1]
+                # Among lossless rules, the order changes no result.
+                if taken.text == own.text or not (taken.is_lossy or own.is_lossy):
+                    continue
                 raise ArgumentError(
                     f"{_name(k, rule)} never applies, because earlier rules take all its "
-                    f"parameters, as rule {groups[0]} takes {met[0].names[0]!r}; the first rule "
+                    f"parameters, as rule {group} takes {parameter.names[0]!r}; the first rule "
                     "that matches applies, so move it up or remove it"
                 )
 
