@@ -101,6 +101,7 @@ class LosslessRound final : public LossyRounds {
       std::copy_n(&packed_[part.first * element_size(work_.dtype)], work_.bytes(part),
                   elements_of(part).data());
     for (const LossyPart& part : work_.tensors) {
+      work_.stats.lossy.exact += work_.bytes(part);
       const bool owes_momentum = work_.is_exact(part) && part.coder->mean_factors().momentum != 0;
       if (!owes_momentum && part.buffer->factor() == 1) continue;
       const std::span<const float> mean = work_.gradient(part);

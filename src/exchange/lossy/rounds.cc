@@ -71,6 +71,7 @@ std::unique_ptr<Exchange> LossyRounds::start_exact_tensors(std::size_t round) {
 }
 
 void LossyRounds::place_exact_tensors() {
+  work_.stats.lossy.exact += exact_values_.size() * sizeof(float);
   float* from = exact_values_.data();
   for (const LossyPart& part : exact_parts_) {
     const auto n = static_cast<std::size_t>(part.n);

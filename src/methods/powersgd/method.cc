@@ -111,6 +111,7 @@ void LowRankRounds::finish() {
     const LossyPart& part = work.tensors[i];
     const float* const from = buffer_.data() + firsts_[i];
     if (work.is_exact(part)) {
+      work.stats.lossy.exact += part.n * sizeof(float);
       if (rounds_ == 1) store_mean({from, static_cast<std::size_t>(part.n)}, part);
       return;
     }

@@ -251,3 +251,24 @@ def test_layouts_name_what_a_lossy_method_keeps() -> None:
         "tensor 0, 'a.w', of shape (3, 4)",
         "tensor 1, 'b', of shape (2,), by rule 1",
     ]
+
+
+def check_exact_bytes(rank: int, world: int) -> None:
+    def exact_bytes(spec: str, *rules: Rule) -> int:
+        model = wrapped()
+        state = attach(model, spec, list(rules))
+        train(model, rank, range(2), plain=True)
+        state.close()
+        return state.stats().lossy.exact_bytes
+
+    sizes = [(p.dim(), p.numel()) for p in wrapped().parameters()]
+    vectors, whole = (2 * 4 * sum(n for dim, n in sizes if dim <= most) for most in (1, 2))
+    for spec in ("powersgd", "acpsgd", "thc", "lhc", "sgc"):
+        assert exact_bytes(spec) == vectors, spec
+    assert exact_bytes("powersgd(start=2)") == whole
+    assert exact_bytes("topk", Rule("*", spec="lossless(level=1)")) == whole
+    assert exact_bytes("lgc(dense_below=1000)") > 0
+
+
+def test_exact_bytes_count_under_methods_that_sum_in_rounds() -> None:
+    successes(run_ranks(check_exact_bytes, 2))

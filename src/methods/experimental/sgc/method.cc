@@ -148,6 +148,7 @@ class SgcRound final : public exchange::LossyRounds {
       if (work_.is_exact(part)) {
         store_mean({from, part.n}, part);
         from += part.n;
+        counted.exact += part.n * sizeof(float);
         continue;
       }
       const std::span<const float> gradient = work_.gradient(part);
