@@ -150,7 +150,7 @@ class GradientAverager {
   void ready(std::size_t parameter, bool is_used = true);
   /// Ends the step, and returns when the buffer holds the means. Parameters that were not ready
   /// count as unused and zero. If this rank's backward pass has failed, pass the reason: all ranks
-  /// then throw it as Error(invalid_argument).
+  /// then throw it as Error(invalid_argument), with or without `samples` on this rank.
   void finish(std::optional<std::string_view> failure = {});
   /// Tells whether any rank has used the parameter in the last step. If none has, its part of the
   /// buffer means nothing, and a lossy method has left its state unchanged.

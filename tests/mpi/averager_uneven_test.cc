@@ -1,5 +1,7 @@
 // Ranks with unequal numbers of samples or of batches, and means in f16.
+#include <chrono>
 #include <cmath>
+#include <thread>
 
 #include "averager_testing.h"
 #include "base/number.h"
@@ -56,6 +58,27 @@ TEST(AveragerUneven, WeighsEachRankByItsSamples) {
     world_rank() == 0 ? averager.average(values, 7) : averager.average(values);
   };
   EXPECT_THAT(common_error(ErrorKind::transport, on_one_rank), HasSubstr("number of samples"));
+}
+
+TEST(AveragerUneven, ARankThatFailsItsPassNeedsNoSamples) {
+  for (const char* spec : {"hhuff", "topk"}) {
+    GradientAverager averager(MPI_COMM_WORLD, spec, two_bucket_model());
+    const auto error_with = [&](std::optional<std::uint64_t> samples, unsigned culprit) {
+      Values values = draw_gradient(averager, 0);
+      return common_error(ErrorKind::invalid_argument, [&] {
+        if (world_rank() != culprit) return averager.average(values, samples);
+        averager.begin(values);
+        // The ranks' opening vote ends meanwhile.
+        std::this_thread::sleep_for(std::chrono::milliseconds(30));
+        averager.finish("bad batch");
+      });
+    };
+    for (const unsigned culprit : {0U, world_size() - 1}) {
+      const std::string expected = error_with(std::nullopt, culprit);
+      EXPECT_THAT(expected, HasSubstr("bad batch"));
+      EXPECT_EQ(error_with(7, culprit), expected) << spec;
+    }
+  }
 }
 
 TEST(AveragerUneven, ErrorFeedbackDeliversTheWeightedMeansInTheEnd) {

@@ -189,6 +189,7 @@ void GradientAverager::State::average(FlatBuffer gradients, std::optional<std::u
 void GradientAverager::State::run_to_end() {
   step_->end_pass();
   ranks_.channel().wait(*step_);
+  step_->compare_samples();
   ranks_.end(*step_);
 }
 

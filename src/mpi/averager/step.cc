@@ -14,8 +14,10 @@ namespace {
 /// The leader's checks reach 73 ranks in two trips, which a bucket takes anyway.
 constexpr unsigned kChecksFanOut = 8;
 constexpr std::size_t kChecksId = SIZE_MAX;
-/// This bit of the closing vote's first word lies above a lossy method's findings.
+// These bits of the closing vote's first word lie above a lossy method's findings.
 constexpr std::uint64_t kStraysBit = std::uint64_t{1} << 63U;
+constexpr std::uint64_t kSamplesBit = std::uint64_t{1} << 62U;
+constexpr std::uint64_t kNoSamplesBit = std::uint64_t{1} << 61U;
 constexpr std::uint64_t kMostSamples = std::uint64_t{1} << 53U;
 /// No further bucket starts while the running ones have copies of this size.
 constexpr std::size_t kMostCopiedBytes = std::size_t{32} << 20U;
@@ -113,11 +115,7 @@ Transaction::Proposal Step::propose() {
                                        ? LossyCall::hash(*lossy, {})
                                        : std::pair<std::uint64_t, std::optional<std::uint64_t>>();
   counters().algorithm = reducer_->algorithm(codes_);
-  const std::array<std::uint64_t, 3> facts{
-      method,
-      plan_.samples ? 1U : 0U,
-      static_cast<std::uint64_t>(counters().algorithm),
-  };
+  const std::array facts{method, static_cast<std::uint64_t>(counters().algorithm)};
   return {
       .signature = hash64(bytes_of(facts), hash64(bytes_of(name()))),
       .decisions = decisions,
@@ -127,8 +125,7 @@ Transaction::Proposal Step::propose() {
 
 std::string Step::describe() const {
   const LossyBucket* const lossy = reducer_->any_lossy_bucket();
-  return formatted("{} number of samples\n{}", plan_.samples ? "a" : "no",
-                   lossy != nullptr ? LossyCall::describe(*lossy, {}) : "");
+  return lossy != nullptr ? LossyCall::describe(*lossy, {}) : "";
 }
 
 Ending Step::ending_of(const Error& error) const {
@@ -199,9 +196,17 @@ void Step::conclude(std::span<std::uint64_t> words) {
   if (training::host::LossyMeans* const lossy = reducer_->lossy())
     words[0] = std::uint64_t{lossy->findings()} << 1U;
   if (replicas_->has_own_strays() && !ranks_->has_joined()) words[0] |= kStraysBit;
+  words[0] |= plan_.samples ? kSamplesBit : kNoSamplesBit;
   for (std::size_t p = 0; p < is_used_here_.size(); ++p)
     words[1 + p / 64] |= std::uint64_t{is_used_here_[p]} << (p % 64);
   if (plan_.may_reorder && is_leader()) std::ranges::copy(completed_, &words[order_word()]);
+}
+
+void Step::compare_samples() {
+  constexpr std::uint64_t kBoth = kSamplesBit | kNoSamplesBit;
+  if (error() || (state().closing[0] & kBoth) != kBoth) return;
+  set_error(
+      {ErrorKind::transport, "training step: only some ranks have given a number of samples"});
 }
 
 bool Step::has_strays() const { return (state().closing[0] & kStraysBit) != 0; }

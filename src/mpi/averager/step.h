@@ -43,6 +43,9 @@ class Step final : public Transaction {
 
   /// Does what can be done without waiting, on one thread at a time.
   Status advance() noexcept;
+  /// Once it is over, fails it if only some ranks have given samples. The opening vote cannot do
+  /// that, because a rank that is about to report a failed pass need not know its number.
+  void compare_samples();
 
   // These hold once the step has succeeded, until the averager's next call.
   /// Tells by parameter whether any rank has used it.
