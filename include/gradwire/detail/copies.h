@@ -15,13 +15,16 @@ class Copies : public Contents {
   void broadcast(int root);
   void broadcast_buffers();
   /// Call it after an optimizer's step. Those of these weights that have turned out to differ
-  /// between the ranks become rank 0's.
+  /// between the ranks become rank 0's, and so does their state in each optimizer.
   void mend_weights(std::span<const std::size_t> numbers);
 
  private:
   void agree(std::string_view name, const std::function<std::string()>& work);
   void broadcast(const std::string& name, const std::function<std::vector<Place>()>& select,
                  int root);
+  /// Returns false if it cannot be saved.
+  bool broadcast(const HeldOptimizer& optimizer, int root);
+  void mend_states(const std::vector<const HeldWeight*>& weights);
 
   /// See WeightReader.
   virtual DType read_weights(std::size_t number, std::size_t first, std::size_t stride,
@@ -29,6 +32,7 @@ class Copies : public Contents {
 
   Averager* averager_;
   int rank_;
+  std::vector<bool> is_copyable_;  ///< It tells for each optimizer how its last broadcast went.
 };
 
 }  // namespace gradwire::mpi::detail

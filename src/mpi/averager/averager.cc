@@ -173,8 +173,8 @@ std::vector<std::size_t> detail::Averager::compare_weights(const WeightReader& r
   for (const std::size_t parameter : strays) {
     state_->method().advice().warn(formatted(
         "the weights of '{}' differ between the ranks after a step, so all ranks take those of "
-        "rank 0, now and whenever that happens again. An embedding with max_norm causes this, and "
-        "so does a change that only some ranks make",
+        "rank 0 and their optimizer state, now and whenever that happens again. An embedding with "
+        "max_norm causes this, and so does a change that only some ranks make",
         state_->layout().parameters()[parameter].name));
   }
   return strays;
