@@ -247,6 +247,8 @@ class Loop:
             if may_replace and self.maybe(0.15, "new optimizer"):
                 self.new_optimizer()
                 self.is_followed = False
+                if self.attaches and self.binds:
+                    self.state.bind(optimizer=self.optimizers)
             self.check_checkpoint()
             if resumes:
                 self.resume()
@@ -288,7 +290,6 @@ class Loop:
                     p.grad = None if to_none or p.grad is None else p.grad.zero_()
 
             self.update(lambda: self.accumulate(scale, scale), scale, edit)
-            # A new optimizer is found once the next pass has seen that the weights have changed.
             self.is_followed = True
             self.has_trained = True
         self.clear(to_none)

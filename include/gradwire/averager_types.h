@@ -62,8 +62,7 @@ struct SeenGradient {
   std::span<const std::uint8_t> values = {};
   /// For `note_seen_applied` after a single pass, it can take the place of the values.
   std::optional<double> norm = {};
-  bool has_moved = false;  ///< Something that is not reported has applied the last mean.
-  bool is_probe = false;   ///< The loop has changed the weights since, but has taken no step.
+  bool has_stepped = false;  ///< Its optimizer has applied the last mean without a report.
 };
 
 /// A number that all ranks must share, such as a learning rate.

@@ -20,7 +20,8 @@ namespace gradwire::mpi {
 /// Does for LibTorch what DistributedDataParallel does for PyTorch, with compression. After `step`,
 /// all ranks have the same weights and buffers, or all throw the same Error. Between steps, a rank
 /// may change its weights in its own way. A tensor that still differs after `step` soon takes rank
-/// 0's values, with a warning. Ranks whose options differ get an Error(transport) that names one.
+/// 0's values and optimizer state, with a warning. Ranks whose options differ get an
+/// Error(transport) that names one.
 ///
 /// All ranks make the same calls. The optimizers and schedulers must outlive the last of them, but
 /// the object itself may outlive MPI_Finalize.
@@ -65,7 +66,7 @@ class DataParallel {
   /// Runs the backward pass while it exchanges the gradients. Each `.grad()` is then the mean over
   /// all ranks, including what earlier passes of either kind have accumulated, and the buffers are
   /// those of rank 0, except that one which a graph still needs waits for `step`. A batch that the
-  /// loop clears without `step` leaves no trace.
+  /// loop clears without `step` leaves no trace, unless no optimizer holds the weight.
   ///
   /// If any rank's pass throws, or a lossy method meets a NaN, all ranks clear their gradients and
   /// throw the same Error. They can go on with the next batch, unless its kind is `transport`. A

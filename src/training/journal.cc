@@ -21,7 +21,7 @@ void with_fields(Value& own, Visit& visit) {
   } else if constexpr (Is<Value, Journal::Look>) {
     visit(own.sights, own.cleared);
   } else if constexpr (Is<Value, Sight>) {
-    visit(own.tensor, own.size, own.has_moved, own.is_probe);
+    visit(own.tensor, own.size, own.has_stepped);
   } else if constexpr (Is<Value, Journal::StepBegin>) {
     visit(own.given, own.missing);
   } else if constexpr (Is<Value, Steps>) {

@@ -18,11 +18,6 @@ constexpr double kLeastFloat = 0x1p-50;
 /// It stands for infinity, so that differences of norms stay numbers.
 constexpr double kLargestNorm = 1e100;
 
-/// Tells whether the step may have included passes that were set aside.
-bool counts_cleared(Use use, bool has_added) {
-  return use == Use::moved || (use == Use::applied && has_added);
-}
-
 }  // namespace
 
 Loop::Loop(LossyState& state, std::vector<LossyTensor> tensors, const LoopOptions& options,
@@ -133,7 +128,7 @@ bool Loop::act_on(std::size_t t, Use use, bool has_added) {
     record.is_cleared = true;
     return !record.is_void;
   }
-  const bool puts_back = counts_cleared(use, has_added);
+  const bool puts_back = use == Use::applied && has_added;
   if (use != Use::cancelled && (puts_back || !record.is_cleared)) record.streak = 0;
   backup_.close(t, puts_back);
   sums_.forget(t);
@@ -148,9 +143,10 @@ void Loop::take_back(std::size_t t, bool sets_aside) {
   if (++records_[t].streak != kDiscardPatience) return;
   advice_->warn(
       "step after step, the loop clears gradients that no optimizer has applied, so error feedback "
-      "takes their passes back. If they do train the model, pass their optimizer to gradwire and "
-      "leave them in .grad. If they are never needed, save their bytes with no_sync() or "
-      "requires_grad_(False). If the loop skips them for their size, raise its limit, or use qsgd");
+      "takes their passes back. If they should train the model, leave them in .grad for the step "
+      "of an optimizer that gradwire knows, in C++ for DataParallel::step. If they need no "
+      "averaging, save their bytes with no_sync() or requires_grad_(False). If the loop skips "
+      "them for their size, raise its limit, or use qsgd");
 }
 
 /// Call it once the discarded passes have been taken back.
@@ -451,7 +447,7 @@ std::unique_ptr<Settlement> Loop::settle_for_now(const std::vector<Sight>& sight
   auto settlement = std::make_unique<Settlement>(history_without(is_discarded, judge));
   for (std::size_t t = 0; t < count; ++t) {
     const bool returns =
-        counts_cleared(uses[t], includes_cleared(inclusion_)) && backup_.has_aside(t);
+        uses[t] == Use::applied && includes_cleared(inclusion_) && backup_.has_aside(t);
     if (tensors_.coder(t) == nullptr || !(is_discarded[t] || returns)) continue;
     settlement->protect(*tensors_.coder(t));
     returns ? backup_.put_back(t) : backup_.undo(t);

@@ -2,10 +2,10 @@
 // gradient. A front end reports the loop's events, and answers through a Probe what this class asks
 // about the gradients. This class then acts on the method's state.
 //
-// A backward pass counts unless its optimizer is seen to step without it. If a loop clears a
-// gradient while the weights stay unchanged, that step is still to come. The pass is then set
-// aside, and it returns if the gradient that the optimizer gets includes its mean (see sums.h).
-// Such a loop sums its gradients elsewhere, so its passes are no longer set aside.
+// A held tensor's pass counts only if an optimizer steps with it, whatever becomes of the weights.
+// If a loop clears a gradient, that step may still come. The pass is then set aside, and it returns
+// if the gradient that the optimizer gets includes its mean (see sums.h). Such a loop sums its
+// gradients elsewhere, so its passes are no longer set aside.
 //
 // Each tensor has one record:
 //
@@ -20,8 +20,8 @@
 //   A step begins with it           stepping; the use is applied, or cancelled for zeros
 //   That step ends                  neither stepping nor pending
 //   A pass finds it pending         the use is carried or overflowed if the gradient is still
-//                                   there, else moved if weights have changed, else cancelled if it
-//                                   was passed over, else cleared
+//                                   there, else applied after an unreported step, else cancelled if
+//                                   it was passed over, else cleared
 //
 // When the next pass begins, the ranks agree on each use and act on it. Unless the tensor is held,
 // a use below `applied` counts as that. A void pass is never taken back.
@@ -30,7 +30,6 @@
 //   cancelled            are taken back  are dropped         void, not pending, not cleared
 //   cleared              are set aside   stay                void, cleared
 //   ... sums elsewhere   count           stay                cleared, and it accumulates
-//   moved                count           return              not pending, not cleared
 //   applied              count           return if the step  not pending, not cleared
 //                                        has included them
 //   carried, overflowed  count           stay                It accumulates.
@@ -57,7 +56,6 @@ enum class Use : std::uint8_t {
   unknown,
   cancelled,  ///< The optimizer has stepped without a gradient, or with zeros.
   cleared,    ///< It has not stepped, and the gradient is gone.
-  moved,      ///< The gradient is gone, and something else has changed the weights.
   applied,
   carried,     ///< The next pass accumulates onto it.
   overflowed,  ///< The same, and it is not finite.
@@ -140,9 +138,8 @@ class Loop {
 
   // --- the loop's events ------------------------------------------------------------------------
 
-  /// It precedes any backward pass, also a local one. Tells whether an optimizer that is not seen
-  /// has changed the weights.
-  bool before_pass(Probe& probe);
+  /// It precedes any backward pass, also a local one.
+  void before_pass(Probe& probe);
   /// The means are in `.grad`.
   void after_pass(Probe& probe);
   /// An optimizer's step begins with gradients for `given`, and without any for `missing`. Without

@@ -64,25 +64,19 @@ Status Loop::status(const Numbers& asked, bool has_saved_momentum) const {
 Loop::Uses Loop::uses_after(const std::vector<Sight>& sights) const {
   Uses uses(records_.size());
   std::ranges::transform(records_, uses.begin(), &Record::use);
-  Numbers gone;
-  bool has_held_moved = false;
-  for (const auto& [t, size, has_moved, is_probe] : sights) {
+  for (const auto& [t, size, has_stepped] : sights) {
     const Record& record = records_.at(t);
     if (!record.is_pending) continue;
     if (size.value_or(0) != 0) {
       uses[t] = std::isfinite(size.value_or(0)) ? Use::carried : Use::overflowed;
     } else if (size && !record.is_nonzero && !record.is_void) {
       uses[t] = Use::carried;  // The mean was so small that clearing would not show.
+    } else if (has_stepped) {
+      uses[t] = Use::applied;
     } else {
-      gone.push_back(t);
-      has_held_moved |= has_moved && record.is_held;
       uses[t] = record.is_passed_over ? Use::cancelled : Use::cleared;
-      if (has_moved) uses[t] = Use::moved;
     }
   }
-  // A sparse step may miss most samples of the weights, so one speaks for all.
-  for (const std::size_t t : gone)
-    if (has_held_moved) uses[t] = Use::moved;
   return uses;
 }
 
@@ -92,7 +86,6 @@ Numbers Loop::look(const std::vector<Sight>& sights) {
   Numbers cleared;
   for (const Sight& sight : sights) {
     Record& record = records_[sight.tensor];
-    if (sight.is_probe) record.streak = 0;
     const bool was_cleared = std::exchange(record.use, uses[sight.tensor]) == Use::cleared;
     if (record.use == Use::cleared && !was_cleared && !record.is_void)
       cleared.push_back(sight.tensor);
@@ -103,7 +96,7 @@ Numbers Loop::look(const std::vector<Sight>& sights) {
 /// After a pass that this rank has only followed, its gradients and weights say nothing.
 Numbers Loop::in_sight() const { return has_followed_ ? Numbers() : where(&Record::is_pending); }
 
-bool Loop::before_pass(Probe& probe) {
+void Loop::before_pass(Probe& probe) {
   Lock lock(mutex_);
   is_watched_ = true;
   const Numbers pending = in_sight();
@@ -118,7 +111,6 @@ bool Loop::before_pass(Probe& probe) {
     for (const auto& [t, sample] : event.cleared) sums_.note_cleared(t, sample);
     events_.emplace_back(std::move(event));
   }
-  return options_.has_state && std::ranges::count(records_, Use::moved, &Record::use) > 0;
 }
 
 void Loop::apply(const Journal::Look& event) {

@@ -11,9 +11,7 @@ namespace gradwire::training {
 struct Sight {
   std::size_t tensor = 0;
   std::optional<double> size;  ///< This is any norm of its gradient, if it has one.
-  bool has_moved = false;      ///< Its weights have changed since the last pass.
-  /// They have changed without a step. The pass has served a purpose, but does not count.
-  bool is_probe = false;
+  bool has_stepped = false;    ///< Its optimizer has taken a step that was not reported.
 };
 
 /// These are elements of gradients by tensor, at the stride of Sums.

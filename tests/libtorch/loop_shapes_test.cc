@@ -484,17 +484,16 @@ void clipped_and_pruned_weights(Training& t) {
 }
 
 void update_by_hand(Training& t) {
-  optim::SGD only_clears(t.weights(), 0);
-  t.run({&only_clears}, [&](const Tensor& x) {
-    only_clears.zero_grad();
+  t.run({}, [&](const Tensor& x) {
+    t.model.zero_grad();
     t.backward(t.loss(x));
     for (const Tensor& weight : t.weights()) weight.data().sub_(weight.grad());
   });
 }
 
-void own_step_without_momentum(Training& t) {
+void optimizer_that_is_no_part(Training& t) {
   optim::SGD sgd(t.weights(), 1);
-  t.run({&sgd}, [&](const Tensor& x) {
+  t.run({}, [&](const Tensor& x) {
     sgd.zero_grad();
     t.backward(t.loss(x));
     sgd.step();
@@ -703,7 +702,7 @@ INSTANTIATE_TEST_SUITE_P(Loops, LoopShapes,
                              {"lookahead", lookahead},
                              {"clipped_and_pruned_weights", clipped_and_pruned_weights},
                              {"update_by_hand", update_by_hand},
-                             {"own_step_without_momentum", own_step_without_momentum},
+                             {"optimizer_that_is_no_part", optimizer_that_is_no_part},
                              {"averaged_teacher", averaged_teacher},
                              {"local_accumulation", accumulation<false>},
                              {"averaged_accumulation", accumulation<true>},

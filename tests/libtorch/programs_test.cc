@@ -604,6 +604,39 @@ TEST(Replicas, MendWeightsAndRefuseOptionsThatOneRankHasDisturbed) {
   }
 }
 
+/// Only its `save` and `load` reach its state.
+struct DerivedAdam : optim::Adam {
+  using Adam::Adam;
+};
+
+/// Rank 0 alone gets other weights and a state, as from a checkpoint.
+template <typename Optimizer>
+void expect_state_mended(const auto& options) {
+  torch::manual_seed(0);
+  const Perceptron net;
+  Optimizer optimizer(net.weights(), options);
+  DataParallel parallel({optimizer}, MPI_COMM_WORLD);
+  const Warnings warnings;
+  for (int step = 0; step < 3 && rank() == 0; ++step) {
+    const Tensors gradients = torch::autograd::grad({net.loss(whole_batch(-2))}, net.weights());
+    for (std::size_t i = 0; i < 2; ++i) net.weights()[i].mutable_grad() = gradients[i];
+    optimizer.step();
+  }
+  for (int step = 0; step < 14; ++step) {
+    optimizer.zero_grad();
+    parallel.backward(net.loss(share_of(whole_batch(step))));
+    parallel.step();
+    if (step >= 9) EXPECT_TRUE(is_same_on_all_ranks(flat(net.weights()))) << step;
+  }
+}
+
+TEST(Replicas, MendTheOptimizersStateWithTheWeights) {
+  expect_state_mended<optim::Adam>(optim::AdamOptions(0.01).amsgrad(true));
+  if (!device().is_cpu()) return;  // The stand-in is slow.
+  expect_state_mended<optim::SGD>(with_momentum(0.2));
+  expect_state_mended<DerivedAdam>(optim::AdamOptions(0.01));
+}
+
 TEST(Replicas, TrainAnEmbeddingWithALargestNormOnUnevenData) {
   if (!device().is_cpu()) GTEST_SKIP() << "the stand-in is too slow for so many steps";
   for (const char* const spec : {"hhuff", "topk(keep=0.1)"}) {
@@ -699,13 +732,15 @@ TEST_P(LossyLoop, TakesASkippedBatchBack) {
   EXPECT_LT(distance(expected, calm()), 1e-4);
 }
 
-TEST_P(LossyLoop, TakesABatchBackAfterWhichTheWeightsHaveMovedWithoutAStep) {
+TEST_P(LossyLoop, TakesBatchesBackAfterWhichTheWeightsHaveMovedWithoutAStep) {
   const auto update = [](bool moves) {
     return update_of(GetParam(), [&](Job& job, const auto& loss) {
-      job.parallel.backward(loss(-3));
       const Tensor before = job.net.first.detach().clone();
-      if (moves) job.net.first.data().add_(1);
-      job.optimizer.zero_grad();
+      for (int pass = 0; pass < 4; ++pass) {
+        job.parallel.backward(loss(-3));
+        if (moves) job.net.first.data().add_(1);
+        job.optimizer.zero_grad();
+      }
       job.parallel.backward(loss(1));
       job.net.first.data().copy_(before);
     });
@@ -778,6 +813,26 @@ TEST_P(LossyLoop, TrainsThroughAClippedSpikeAndWithGradientsSummedElsewhere) {
 INSTANTIATE_TEST_SUITE_P(Specs, LossyLoop,
                          ::testing::Values("topk(keep=0.1)",
                                            "dgc(keep=0.1,warmup=0,values=f32,exact=true)"));
+
+/// The gradient is constant, so only error feedback brings its smaller elements to the weights.
+template <typename Optimizer>
+void expect_own_steps_to_count() {
+  const Tensor weight = torch::zeros({64, 64}, torch::device(device()).requires_grad(true));
+  const Tensor slope = torch::linspace(1, 1.5, 4096).view_as(weight).to(device());
+  Optimizer optimizer({weight}, 0.01);
+  DataParallel parallel({optimizer}, MPI_COMM_WORLD, "topk(keep=0.25,delay=ignore)");
+  for (int step = 0; step < 9; ++step) {
+    optimizer.zero_grad();
+    parallel.backward((weight * slope).sum());
+    optimizer.step();
+  }
+  EXPECT_LT(weight.max().item<double>(), 0);
+}
+
+TEST(ErrorFeedback, CountsTheOwnStepsOfAnOptimizerWithAState) {
+  expect_own_steps_to_count<optim::RMSprop>();
+  expect_own_steps_to_count<optim::Adagrad>();
+}
 
 TEST(Sgc, TakesTheSameStepsWhetherAnEditReplacesTheMeanOrNot) {
   const auto update = [](bool replaces) {

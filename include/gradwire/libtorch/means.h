@@ -28,18 +28,20 @@ class Means {
     Record& record = records_[number];
     record.stamp = Stamp(gradient_of(number));
     record.is_new = averager_->is_used(number) || record.is_new;
-    const bool follows_a_pass = record.passes++ > 0;
+    ++record.passes;
     if (!averager_->is_awaited(number)) return;
-    if (follows_a_pass && have_weights_changed(number)) ++record.changes;
-    record.sample = sample_of(number).clone();
-    record.state = Stamp(state_of(number));
+    const auto [state, steps] = state_of(number);
+    record.state = Stamp(state);
+    record.steps = steps;
   }
 
   /// Tells whether the program has called the optimizer's own `step` since the last exchange. That
-  /// scales the state and adds to it, whereas a restored state is new or is written once.
+  /// advances the state's count, or scales the state and adds to it, whereas a restored state is
+  /// new or is written once. A step that keeps no state leaves no sign.
   bool has_own_step(std::size_t number) const {
     const Record& record = records_[number];
-    return record.passes > 0 && record.state.writes_to(state_of(number)) >= 2;
+    const auto [state, steps] = state_of(number);
+    return record.passes > 0 && record.state.writes_to(state) >= (steps > record.steps ? 1 : 2);
   }
 
   /// Tells whether the program has written a gradient, other than by zeroing it.
@@ -73,10 +75,7 @@ class Means {
       const Record& record = records_[i];
       if (!parameter.is_trained || !averager_->is_awaited(i) || parameter.has_changed()) continue;
       see(i, record.stamp.is_of(gradient_of(i)), seen);
-      const bool has_changed = have_weights_changed(i);
-      SeenGradient& gradient = seen.gradients.back();
-      gradient.has_moved = has_own_step(i) || (has_changed && record.changes >= kMostProbes);
-      gradient.is_probe = has_changed && !gradient.has_moved;
+      seen.gradients.back().has_stepped = has_own_step(i);
     }
     return seen;
   }
@@ -110,25 +109,19 @@ class Means {
       records_[number] = {.stamp = Stamp(gradient_of(number))};
   }
 
-  /// The means are gone. The weights may have been replaced, which must not look like a step on
-  /// some ranks only.
+  /// The means are gone.
   void forget() {
     for (Record& record : records_) record = {.passes = record.passes + 1};
   }
 
  private:
-  /// Weights that change without a step are being perturbed, restored or loaded. After so many such
-  /// passes, the loop is taken to apply the means by hand, and the earlier ones count after all.
-  static constexpr unsigned kMostProbes = 2;
-
   // NOLINTBEGIN(readability-redundant-member-init): designated initializers may then omit them
   struct Record {
-    Stamp stamp = {};  ///< It is of the gradient, when that was last the same on all ranks.
-    torch::Tensor sample = {};  ///< These are some of the weights at the time of the last exchange.
-    Stamp state = {};           ///< It is of the optimizer's state at that time.
-    unsigned passes = 0;        ///< So many have been exchanged since the last step.
-    unsigned changes = 0;       ///< The weights have changed between so many of them.
-    bool is_new = false;        ///< One of the passes has given a mean.
+    Stamp stamp = {};        ///< It is of the gradient, when that was last the same on all ranks.
+    Stamp state = {};        ///< It is of the optimizer's state at the time of the last exchange.
+    std::int64_t steps = 0;  ///< That state had counted so many.
+    unsigned passes = 0;     ///< So many have been exchanged since the last step.
+    bool is_new = false;     ///< One of the passes has given a mean.
   };
   // NOLINTEND(readability-redundant-member-init)
 
@@ -136,25 +129,15 @@ class Means {
     return (*parameters_)[number].weight.grad();
   }
 
-  /// LibTorch's optimizers leave a weight's version unchanged, so values are compared.
-  torch::Tensor sample_of(std::size_t number) const {
-    const auto share = static_cast<std::int64_t>((std::size_t{1} << 18U) / records_.size());
-    return (*parameters_)[number].flat_weights().slice(0, 0, std::max<std::int64_t>(share, 1024));
-  }
-
-  bool have_weights_changed(std::size_t number) const {
-    const torch::Tensor& sample = records_[number].sample;
-    return sample.defined() && !sample_of(number).to(sample.device()).equal(sample);
-  }
-
-  /// Returns a tensor to which each step of the weight's optimizer writes, if it has one.
-  torch::Tensor state_of(std::size_t number) const {
+  /// Returns a tensor to which each step of the weight's optimizer writes, and its count of steps,
+  /// if it has them.
+  std::pair<torch::Tensor, std::int64_t> state_of(std::size_t number) const {
     for (const torch::optim::Optimizer* optimizer : *optimizers_) {
       const auto& states = optimizer->state();
       const auto found = states.find((*parameters_)[number].weight.unsafeGetTensorImpl());
       if (found == states.end() || !found->second) continue;
       if (const StateFields fields(*found->second); !fields.tensors.empty())
-        return *fields.tensors.front().second;
+        return {*fields.tensors.front().second, fields.step != nullptr ? *fields.step : 0};
     }
     return {};
   }

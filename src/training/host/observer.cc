@@ -30,8 +30,7 @@ class Observer::HostProbe final : public Probe {
       seen_.push_back({
           .tensor = t,
           .size = own->exists ? std::optional(size_of(t)) : std::nullopt,
-          .has_moved = own->has_moved,
-          .is_probe = own->is_probe,
+          .has_stepped = own->has_stepped,
       });
     }
     return seen_;

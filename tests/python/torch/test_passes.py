@@ -17,7 +17,7 @@ SHAPE = (32, 32)
 NAMES = ("a", "b")
 NUMBERS = [0, 1]
 WINDOW = 50
-APPLIED = 4
+APPLIED = 3
 #: These are positions in the vote.
 VOTES = {"spike": 0, "checksum": 3}
 SLOPE = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
@@ -241,12 +241,22 @@ def test_a_sample_of_a_large_tensor_finds_a_sum_in_another_memory_format(weight)
     assert core.save().history.sums == bool(weight)
 
 
-def test_a_pass_counts_if_the_weights_have_moved_without_a_step():
-    loop = Driver()
-    loop.backward()
-    loop.move_weights()
-    _, has_unseen_optimizer = loop.passes.before_pass(loop.parameters)
-    assert has_unseen_optimizer
+@pytest.mark.parametrize("moves", [False, True])
+def test_moved_weights_start_a_search_for_an_optimizer_but_make_no_pass_count(moves):
+    loop, expected = Driver(), Driver()
+    for _ in range(4):
+        loop.backward(1e4)
+        loop.move_weights() if moves else loop.clear()
+        assert loop.passes.before_pass(loop.parameters) == ({}, moves)
+    loop.begin()
+    assert torch.equal(loop.residual(), expected.residual())
+
+
+def test_the_passes_of_weights_without_an_optimizer_count():
+    loop = Driver(held=(), steps=0)
+    for _ in range(4):
+        loop.backward()
+        loop.move_weights()
     loop.assert_counts(4)
 
 

@@ -23,7 +23,7 @@ from gradwire.torch._loop import discovery, events, resuming
 from gradwire.torch._loop.gradients import GradientWatch
 from gradwire.torch._loop.momentum import Group, groups_of, take_over
 from gradwire.torch._loop.passes import Extremes, Passes
-from gradwire.torch._loop.scaling import LossScale, Scaler
+from gradwire.torch._loop.scaling import LossScale, Scaler, divisor_of
 from gradwire.torch._lossy.bucketing import Bucketing
 from gradwire.torch._lossy.means import LossyMeans
 from gradwire.torch._stats import LossyOutcome
@@ -95,10 +95,10 @@ class LossyReducer:
         """Call it on the loop's thread before a pass changes ``.grad``; see ``Passes``."""
         parameters = self.names.parameters()
         self.watch.copies_to_host = not self.means.is_on_device
-        carried, has_unseen_optimizer = self.passes.before_pass(parameters)
+        carried, have_weights_moved = self.passes.before_pass(parameters)
         if not self.is_ddp:  # Optimizers may step inside FSDP2's pass.
             self.passes.look_at_weights(parameters)
-        if has_unseen_optimizer:
+        if have_weights_moved:
             discovery.subscribe(self)
         return carried
 
@@ -196,7 +196,7 @@ class LossyReducer:
             return {}, {}
         (groups, taken), loop = self._steps.pop(id(optimizer)), self.passes.loop
         held = {t: parameter for group in groups for t, parameter in group.parameters.items()}
-        self.passes.before_step(held, getattr(optimizer, "grad_scale", None))
+        self.passes.before_step(held, divisor_of(optimizer))
         if not self.adapts_optimizers:
             return {}, {}
         if not self.has_history and self.means.has_state and loop.status().is_stepping:

@@ -27,11 +27,10 @@ class WeightSamples:
         self._length = max(_WEIGHTS // max(len(trained), 1), _LEAST_WEIGHTS)
         self._before = self._read(trained)
 
-    def moved(self, parameters: Mapping[str, Any]) -> set[str]:
-        """Return those of the parameters whose samples have changed."""
+    def have_moved(self, parameters: Mapping[str, Any]) -> bool:
         before = self._before.tensors()
         now = self._read(parameters).tensors()
-        return {name for name in now if name in before and (before[name] != now[name]).any()}
+        return any(name in before and (before[name] != now[name]).any() for name in now)
 
     @_compat.no_grad
     def _read(self, parameters: Mapping[str, Any]) -> Readback[str]:

@@ -24,6 +24,18 @@ def check_scaler(scaler: object) -> None:
         raise ArgumentError(f"scaler must be a torch.amp.GradScaler object, got {scaler!r}")
 
 
+def divisor_of(optimizer: object) -> torch.Tensor | None:
+    """Return by what a fused optimizer divides its gradients in the step of a GradScaler.
+
+    After an overflow, its ``step`` runs but applies nothing, as if the divisor were infinite.
+    """
+    scale: torch.Tensor | None = getattr(optimizer, "grad_scale", None)
+    if not isinstance(found_inf := getattr(optimizer, "found_inf", None), torch.Tensor):
+        return scale
+    is_skipped = _compat.values_of(found_inf).reshape(()) != 0
+    return torch.where(is_skipped, math.inf, 1.0 if scale is None else scale)
+
+
 class LossScale:
     """The scale of the current backward pass, from a GradScaler or from the user."""
 
