@@ -205,8 +205,7 @@ void Step::conclude(std::span<std::uint64_t> words) {
 void Step::compare_samples() {
   constexpr std::uint64_t kBoth = kSamplesBit | kNoSamplesBit;
   if (error() || (state().closing[0] & kBoth) != kBoth) return;
-  set_error(
-      {ErrorKind::transport, "training step: only some ranks have given a number of samples"});
+  set_error(Error(ErrorKind::transport, "training step: only some ranks give a number of samples"));
 }
 
 bool Step::has_strays() const { return (state().closing[0] & kStraysBit) != 0; }
