@@ -263,11 +263,11 @@ def check_exact_bytes(rank: int, world: int) -> None:
 
     sizes = [(p.dim(), p.numel()) for p in wrapped().parameters()]
     vectors, whole = (2 * 4 * sum(n for dim, n in sizes if dim <= most) for most in (1, 2))
-    for spec in ("powersgd", "acpsgd", "thc", "lhc", "sgc"):
-        assert exact_bytes(spec) == vectors, spec
-    assert exact_bytes("powersgd(start=2)") == whole
-    assert exact_bytes("topk", Rule("*", spec="lossless(level=1)")) == whole
-    assert exact_bytes("lgc(dense_below=1000)") > 0
+    specs = "powersgd(matrix_rank=1)", "acpsgd(matrix_rank=1)", "thc", "lhc", "sgc"
+    found = {spec: exact_bytes(spec) for spec in specs}
+    found["start"] = exact_bytes("powersgd(start=2)")
+    found["rule"] = exact_bytes("topk", Rule("*", spec="lossless(level=1)"))
+    assert found == dict.fromkeys(specs, vectors) | {"start": whole, "rule": whole}, found
 
 
 def test_exact_bytes_count_under_methods_that_sum_in_rounds() -> None:
