@@ -2,7 +2,7 @@
 
 import torch
 from gradwire.torch._compare.gradients import Gradients
-from gradwire.torch._compare.training import Replica
+from gradwire.torch._compare.replica import Replica
 
 
 def averager(make_method, spec, shapes, ranks, momentum=0.0):
@@ -12,7 +12,7 @@ def averager(make_method, spec, shapes, ranks, momentum=0.0):
     """
     model = torch.nn.ParameterDict({name: torch.zeros(shape) for name, shape in shapes.items()})
     replica = Replica(model, torch.optim.SGD(model.parameters(), momentum=momentum))
-    method, gradients = make_method(spec, [replica], ranks), Gradients(model, ranks)
+    method, gradients = make_method(spec, [replica], ranks), Gradients(replica.parameters, ranks)
     ((_, own),) = gradients.buckets
 
     def reduce(rows):

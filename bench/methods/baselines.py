@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import gradwire.torch
 import torch
 import torch.distributed as dist
-from gradwire.torch._compare.training import Replica
+from gradwire.torch._compare.replica import Replica
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 

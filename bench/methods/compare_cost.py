@@ -83,7 +83,7 @@ def memory(spec: str) -> float:
 def main() -> None:
     torch.set_num_threads(1)
     ratios = time_ratios()
-    os.environ.update(MALLOC_MMAP_THRESHOLD_="16384", OMP_NUM_THREADS="1")  # Freed memory leaves.
+    os.environ.update(OMP_NUM_THREADS="1")
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for spec, ratio, size in zip(SPECS, ratios, pool.imap(memory, SPECS), strict=True):
             print(f"{spec}: {ratio:.2f} times {RANKS} plain passes; {size:.2f} gradients per rank")

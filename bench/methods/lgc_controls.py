@@ -12,7 +12,7 @@ from gradwire.torch._compare.averaging import Traffic
 from gradwire.torch._compare.gradients import Bucket
 from gradwire.torch._compare.logical_ranks import LogicalRank
 from gradwire.torch._compare.lossy import Lossy
-from gradwire.torch._compare.training import Replica
+from gradwire.torch._compare.replica import Replica
 from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._extension import Extension
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 import torch
-from gradwire.torch._compare.training import Replica
+from gradwire.torch._compare.replica import Replica
 from torch.nn import functional
 
 from bench.methods.ranks import Dense

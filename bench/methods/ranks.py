@@ -7,7 +7,7 @@ import math
 import torch
 from gradwire.torch._compare import averaging
 from gradwire.torch._compare.gradients import Bucket
-from gradwire.torch._compare.training import Replica
+from gradwire.torch._compare.replica import Replica
 from gradwire.torch._config.spec import parse_spec
 from gradwire.torch._loop.delay import split_groups
 

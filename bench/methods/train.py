@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from gradwire.torch._compare import averaging, training
 from gradwire.torch._compare.lossy import Lossy
+from gradwire.torch._compare.replica import Replica
 from gradwire.torch._compare.runs import method_for, replica_count
-from gradwire.torch._compare.training import Replica
 from gradwire.torch._config.spec import parse_spec
 from torch.overrides import TorchFunctionMode
 
@@ -67,6 +67,7 @@ TASKS: dict[str, Task] = {
     "lstm_plateau": PlateauLstm(),
     "gpt_long": PretrainingGpt(),
 }
+_DIVERGED = 1e12  # No element of a usable gradient is that large.
 _BASELINES: dict[str, type[Dense]] = {
     "dense": Dense,
     "dense_short_momentum": DenseShortMomentum,
@@ -157,6 +158,7 @@ class Training(training.Training):
                 optimizer.param_groups[0]["lr"] = self._task.rate_at(
                     len(self.losses), self._job.steps
                 )
+        self.has_diverged = not self.gradients.are_below(_DIVERGED)
         return 0.0  # The tasks do not compute their training loss.
 
 

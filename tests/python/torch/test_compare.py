@@ -3,6 +3,10 @@
 import copy
 import json
 import random
+import signal
+import subprocess
+import sys
+import types
 
 import gradwire.torch
 import numpy as np
@@ -18,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
-STEPS, SEED = 12, 3
+STEPS, SEED = 12, 0
 LGC = "lgc(warmup=2,learn=3)"
 
 
@@ -50,6 +54,27 @@ class Branching(Net):
         return super().forward(
             self.sometimes(x.flatten(1)).view_as(x) if random.random() < 0.4 else x
         )
+
+
+class Drifting(nn.Module):
+    """Its passes change a frozen weight and some attributes, on each rank in another way."""
+
+    def __init__(self):
+        super().__init__()
+        self.net, self.calls, self.means = Net(), 0, []
+        self.key = nn.Parameter(torch.zeros(2, 6, 6), requires_grad=False)
+        self.bank = types.SimpleNamespace(sum=torch.zeros(()), noise=np.random.default_rng(0))
+
+    def forward(self, x):
+        self.calls += 1
+        self.key.data.lerp_(x.mean(0), 0.5)
+        self.bank.sum += x.mean()
+        if x.sum() > 0:
+            self.means = []
+        self.means.append(float(x.mean()))
+        self.net.head.weight.data.mul_(0.99)  # This is trained, and alike on all ranks.
+        shift = self.bank.sum + sum(self.means) + self.bank.noise.random() / self.calls
+        return self.net(x - self.key + shift)
 
 
 def batches(count=4 * STEPS):
@@ -123,11 +148,14 @@ CASES = {
     "sgd": (lambda: Net(512), sgd, ["lossless", "dgc(warmup=4)", LGC, "powersgd"]),
     "adam": (Net, adam, ["dgc", "qsgd", "bf16", "fp16+lossless", "blockwise(bits=4)"]),
     "unused": (Branching, sgd, ["lossless", "dgc(warmup=0)", "powersgd"]),
+    "drifting": (Drifting, sgd, ["dgc(warmup=0)"]),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("case", "world"), [("sgd", 2), ("sgd", 4), ("adam", 3), ("unused", 3)])
+@pytest.mark.parametrize(
+    ("case", "world"), [("sgd", 2), ("sgd", 4), ("adam", 3), ("unused", 3), ("drifting", 3)]
+)
 def test_it_ends_with_the_bits_and_bytes_of_real_ranks(case, world):
     successes(run_ranks(check_prediction, world, case))
 
@@ -165,7 +193,7 @@ def test_the_compression_ratio_is_of_one_message_whatever_the_ranks(ranks):
     assert 32 / (0.25 * 32 + 2) < sparse < 32 / (0.25 * 24)  # An index takes under 8 bits.
 
 
-def test_ranks_share_one_gradients_memory_after_the_first_step_of_a_lossy_method():
+def test_ranks_share_one_gradients_memory_under_a_lossy_method():
     sizes = []
 
     def watched(model):
@@ -178,12 +206,37 @@ def test_ranks_share_one_gradients_memory_after_the_first_step_of_a_lossy_method
 
     small("dgc", make_optimizer=watched, ranks=4)
     size = 4 * sum(p.numel() for p in Net().parameters())
-    assert sizes == [4 * size] * 4 + [size] * 2  # The first three steps are of dense training.
+    assert sizes == [4 * size] * 3 + [size] * 3  # The first three steps are of dense training.
 
 
-@pytest.mark.parametrize("factor", [1e20, float("inf")])
-def test_one_ranks_gradient_ends_a_run_although_its_loss_is_finite(factor):
-    calls = iter(range(100))  # The second step of dgc begins with the ninth.
+@pytest.mark.slow
+def test_dgc_takes_its_state_and_little_else_under_the_default_allocator():
+    script = """
+import re, torch, gradwire.torch
+from torch import nn
+
+def run(layers, ranks):
+    model = lambda: nn.Sequential(*[nn.Linear(512, 512) for _ in range(layers)])
+    sgd = lambda model: torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    loss = lambda model, _: model(torch.randn(8, 512)).square().mean()
+    table = gradwire.torch.compare(model, sgd, loss, [0], "dgc", steps=3, ranks=ranks, seeds=2)
+    assert table.rows[1].status == "ok"
+
+kib = lambda name: int(re.search(name + r":\\s+(\\d+)", open("/proc/self/status").read())[1])
+torch.set_num_threads(1)
+run(1, 2)
+before = kib("VmRSS")
+run(8, 16)
+print((kib("VmHWM") - before) / 16 / (8 * 513 * 2))
+"""
+    # The residual and the momentum make two gradients, and the guide allows one more.
+    assert float(subprocess.check_output([sys.executable, "-c", script], text=True)) < 3
+
+
+@pytest.mark.parametrize(("factor", "status"), [(1e15, "ok"), (float("inf"), "diverged in step 1")])
+@pytest.mark.parametrize("spec", ["dgc", "lossless", LGC, "blockwise"])
+def test_one_ranks_gradient_ends_a_run_only_if_it_is_not_finite(spec, factor, status):
+    calls = iter(range(100))  # The second step of the spec begins with the ninth.
 
     def scaled(model, batch):
         value = loss(model, batch)
@@ -191,7 +244,86 @@ def test_one_ranks_gradient_ends_a_run_although_its_loss_is_finite(factor):
             value.register_hook(lambda gradient: gradient * factor)
         return value
 
-    assert "diverged in step 1" in small("dgc", loss=scaled).rows[1].status
+    assert status in small(spec, loss=scaled, max_norm=1).rows[1].status
+
+
+def test_a_run_goes_on_if_the_optimizers_hook_mends_the_gradients():
+    def mending(model):
+        def mend(*_):
+            for p in model.parameters():
+                p.grad.nan_to_num_(0, 0, 0)
+
+        (optimizer,) = adam(model)
+        optimizer.register_step_pre_hook(mend)
+        return optimizer
+
+    data = batches(6)
+    data[2] = (*data[2][:2], float("nan"))
+    assert small([], make_optimizer=mending, data=data).rows[0].status == "ok"
+
+
+def test_batches_without_labels_are_left_out_of_the_loss():
+    data = batches(40)
+    for _, labels, _ in data[37:]:  # They are the last step's, and one of the step before.
+        labels.fill_(-100)
+    for row in small("dgc", data=data, steps=20).rows:
+        assert row.status == "ok"
+        assert row.loss == row.runs[0].losses[18] < 10
+
+
+@pytest.mark.parametrize("spec", ["qsgd", "randomk", "powersgd", "blockwise(bits=4)"])
+def test_each_seed_gives_a_method_other_random_numbers(spec):
+    model = Net().eval()
+    model.train = lambda _=True: model  # There is no dropout.
+    given = {"make_model": lambda: model, "seeds": [0, 1, 2, 1]}
+    dense, lossy = ([run.losses[-1] for run in row.runs] for row in small(spec, **given).rows)
+    assert (len(set(dense)), len(set(lossy)), lossy[1]) == (1, 3, lossy[3])
+
+
+def test_the_table_shows_each_warning_once_with_the_users_names():
+    table = small("topk(keep=0.9)", seeds=2)
+    (warning,) = table.rows[1].warnings
+    assert str(table).endswith(f"\nwarning for topk(keep=0.9): {warning}")
+    assert small("topk(keep=0.9)", seeds=[5]).rows[1].warnings == [warning]
+
+
+def test_a_spec_can_have_its_own_learning_rate():
+    def tunable(model, lr=0.01):
+        return torch.optim.SGD(model.parameters(), lr)
+
+    table = small(["dgc", ("dgc", 0.04), ("dense", 0.04)], make_optimizer=tunable)
+    dense, dgc = small("dgc", make_optimizer=lambda model: tunable(model, 0.04)).rows
+    assert [row.lr for row in table.rows] == [None, None, 0.04, 0.04]
+    assert table.rows[1].loss != table.rows[2].loss == dgc.loss
+    assert table.rows[0].loss != table.rows[3].loss == dense.loss
+    assert str(table).splitlines()[3].startswith("dgc lr=0.04 ")
+
+
+def test_metrics_are_labeled_by_their_names():
+    def accuracy(_):
+        return 0.5
+
+    assert str(small([], metric=accuracy)).split()[:3] == ["spec", "loss", "accuracy"]
+    table = small([], metric=lambda _: {"top1": 0.25, "top5": torch.tensor(0.75)}, seeds=2)
+    assert (table.rows[0].metric, table.rows[0].metrics) == (0.25, {"top1": 0.25, "top5": 0.75})
+    header, dense = str(table).splitlines()
+    assert header.split()[2:9] == ["top1", "top5", "bytes", "per", "step", "total", "bytes"]
+    assert "0.2500 ± 0  0.7500 ± 0" in dense
+
+
+def test_ctrl_c_returns_the_rows_so_far():
+    calls, model = iter(range(100)), Net()  # A run makes six.
+    before = bits(model)
+
+    def interrupted(*arguments):
+        if next(calls) == 15:
+            signal.raise_signal(signal.SIGINT)
+        return loss(*arguments)
+
+    table = small(["qsgd", "dgc", "topk"], loss=interrupted, make_model=lambda: model)
+    assert [row.status for row in table.rows] == ["ok", "ok", "seed 0 interrupted in step 1"]
+    assert table.records()[:2] == small("qsgd", make_model=lambda: model).records()
+    assert bits(model) == before
 
 
 def test_lgc_has_the_error_of_its_autoencoder_and_the_correlation_of_the_ranks():
@@ -232,6 +364,26 @@ def test_the_plot_ends_at_each_runs_bytes(metric, tmp_path):
     ends = [line.get_xydata()[-1].tolist() for line in figure.axes[-1].lines]
     assert ends == [[r.total_bytes, r.metric if metric else r.loss] for r in table.rows[:2]]
     assert (tmp_path / "plot.png").stat().st_size
+
+
+@pytest.mark.slow
+def test_the_plot_stays_readable_with_twelve_specs():
+    pyplot = pytest.importorskip("matplotlib.pyplot")
+    long = "lgc(decoder=nonlinear,keep=0.005,start=200,warmup=100,learn=100)"
+    specs = ["lossless", long, *(f"topk(keep=0.0{k}1)" for k in range(10))]
+    data = batches(16)
+    data[0] = (*data[0][:2], 100.0)
+    figure = small(specs, data=data, steps=8, max_norm=1).plot()
+    figure.draw_without_rendering()
+    pyplot.close(figure)
+    (legend,), (dense, *others) = figure.legends, figure.axes[0].lines
+    box = legend.get_window_extent()
+    assert 0 <= box.x0 < box.x1 <= figure.bbox.x1
+    assert not any(box.overlaps(panel.get_tightbbox()) for panel in figure.axes)
+    assert len({(line.get_color(), line.get_linestyle()) for line in others}) == 12
+    assert all(dense.get_zorder() > line.get_zorder() for line in others)
+    low, high = figure.axes[0].get_ylim()
+    assert all(low < line.get_ydata()[-1] < high < line.get_ydata()[0] for line in others)
 
 
 def test_it_leaves_generators_and_objects_as_they_were_and_pairs_the_runs():
@@ -276,6 +428,9 @@ def test_only_long_runs_show_progress(monkeypatch, capsys):
         ({"specs": ["auto"]}, "measured link"),
         ({"specs": ["auto(method=qsgd)"]}, "measured link"),
         ({"specs": ["adaptive(target_ms=5)"]}, "measured link"),
+        ({"specs": [("dgc", 0.1)]}, "make_optimizer must take one"),
+        ({"specs": [("dgc", 0)]}, "learning rate above 0"),
+        ({"specs": ("dgc", 0.1)}, "or a pair"),
         ({"ranks": 1}, "ranks must be"),
         ({"steps": 1.5}, "steps must be"),
         ({"seeds": []}, "number of seeds"),

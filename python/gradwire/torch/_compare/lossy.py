@@ -15,9 +15,8 @@ import torch
 from gradwire import _core
 from gradwire.torch._compare.averaging import Lossless, Traffic
 from gradwire.torch._compare.gradients import Bucket, Gradients
-from gradwire.torch._compare.training import Replica
+from gradwire.torch._compare.replica import Replica
 from gradwire.torch._config.names import Names
-from gradwire.torch._config.roles import describe
 from gradwire.torch._config.spec import Spec
 from gradwire.torch._layout import dtype_name
 from gradwire.torch._loop.backward import BackwardPass
@@ -30,6 +29,13 @@ from gradwire.torch._lossy.tensors import CODED
 _CHUNK_BYTES = 1 << 19
 
 
+class _Means(LossyMeans):
+    prefix = ""  #: of the tensors' names, which is not the user's
+
+    def warn(self, text: str) -> None:
+        super().warn(text.replace(self.prefix, ""))
+
+
 class Lossy(Lossless):
     def __init__(
         self, spec: Spec, ranks: int, replicas: Sequence[Replica], warnings: set[str]
@@ -40,8 +46,9 @@ class Lossy(Lossless):
         self._passes: dict[int, BackwardPass] = {}  # of the ranks whose gradients have been taken
         for rank, peers in enumerate(self._ranks.members):
             replica = replicas[rank % len(replicas)]
-            names = Names(describe(replica.model))
-            means = LossyMeans(self._options, peers, names, None, False, warnings)
+            names = Names.from_mapping(replica.weights)
+            means = _Means(self._options, peers, names, None, False, warnings)
+            means.prefix = replica.prefix
             reducer = LossyReducer(means, names)
             reducer.adapts_optimizers = rank < len(replicas)
             reducer.passes = Passes(means, names.parameters(), may_discard=False)

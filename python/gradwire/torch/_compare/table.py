@@ -1,18 +1,17 @@
-"""The result of ``compare``: its rows, their text and their plot."""
+"""The result of ``compare``: its rows and their text."""
 
 from __future__ import annotations
 
-import itertools
 import math
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 
-from gradwire.torch._compare.training import Training
+from gradwire.torch._compare.plot import draw
+from gradwire.torch._compare.training import Training, mean_loss
 
 
 @dataclass
@@ -23,8 +22,14 @@ class Run:
     failure: str = ""
     losses: list[float] = field(default_factory=list)
     sent_bytes: list[float] = field(default_factory=list)
-    metrics: dict[int, float] = field(default_factory=dict)  #: by the number of steps so far
+    #: Each metric by its name, and by the number of steps so far.
+    curves: dict[str, dict[int, float]] = field(default_factory=dict)
     figures: dict[str, float] = field(default_factory=dict)  #: by the field of its row
+
+    @property
+    def metrics(self) -> dict[int, float]:
+        """The curve of the first metric."""
+        return next(iter(self.curves.values()), {})
 
     def finish(self, training: Training) -> None:
         if training.has_diverged:
@@ -33,7 +38,7 @@ class Run:
         first = len(self.losses) * 9 // 10
         message = fmean(message for _, message in training.traffic[first:])
         series = {
-            "loss": self.losses[first:],
+            "loss": [mean_loss(self.losses[first:])],
             "metric": list(self.metrics.values())[-1:],
             "bytes_per_step": self.sent_bytes[first:],
             "total_bytes": [sum(self.sent_bytes)],
@@ -57,7 +62,7 @@ class ComparisonRow:
     status: str  #: "ok", or how a run has diverged or failed
     loss: float | None = None  #: on the training batches, in the last tenth of the steps
     loss_std: float | None = None  #: the standard deviation over the seeds
-    metric: float | None = None  #: after the last step
+    metric: float | None = None  #: the first one, after the last step
     metric_std: float | None = None
     bytes_per_step: float | None = None  #: sent to all receivers, in the last tenth of the steps
     total_bytes: float | None = None  #: sent in the whole run, with any warm-up
@@ -67,26 +72,39 @@ class ComparisonRow:
     #: that of decoding zeros. It is None while the autoencoder is still learning.
     autoencoder_error: float | None = None
     correlation: float | None = None  #: Of lgc: the mean cosine between two ranks' gradients.
-    warnings: list[str] = field(default_factory=list)  #: that ``attach`` would log
-    #: For each seed, its ``losses`` and ``sent_bytes`` by step, ``metrics`` and ``failure``.
+    warnings: list[str] = field(default_factory=list)  #: mostly those that ``attach`` would log
+    #: For each seed: ``losses`` and ``sent_bytes`` by step, the metrics' ``curves``, ``failure``.
     runs: list[Run] = field(default_factory=list, repr=False)
+    lr: float | None = None  #: if the spec has its own learning rate
+    metrics: dict[str, float] = field(default_factory=dict)  #: all of them, by name
+    metrics_std: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def label(self) -> str:
+        return self.spec if self.lr is None else f"{self.spec} lr={self.lr:g}"
+
+    def summarize(self) -> None:
+        """Compute the status and the figures from the runs."""
+        runs = self.runs
+        self.status = "; ".join(f"seed {r.seed} {r.failure}" for r in runs if r.failure) or "ok"
+        if self.status != "ok":
+            return
+        for name in set.intersection(*(set(run.figures) for run in runs)):
+            values = [run.figures[name] for run in runs]
+            setattr(self, name, fmean(values))
+            if name in ("loss", "metric") and len(runs) > 1:
+                setattr(self, f"{name}_std", float(np.std(values, ddof=1)))
+        for name in runs[0].curves:
+            values = [run.curves.get(name, {}).get(len(run.losses), math.nan) for run in runs]
+            self.metrics[name] = fmean(values)
+            if len(runs) > 1:
+                self.metrics_std[name] = float(np.std(values, ddof=1))
 
 
-def row_of(spec: str, runs: list[Run], warnings: set[str]) -> ComparisonRow:
-    failures = [f"seed {run.seed} {run.failure}" for run in runs if run.failure]
-    row = ComparisonRow(spec, "; ".join(failures) or "ok", warnings=sorted(warnings), runs=runs)
-    for name in set.intersection(*(set(run.figures) for run in runs)):
-        values = [run.figures[name] for run in runs]
-        setattr(row, name, fmean(values))
-        if name in ("loss", "metric") and len(runs) > 1:
-            setattr(row, f"{name}_std", float(np.std(values, ddof=1)))
-    return row
-
-
+_FIGURE = "{:#.4g}"
 _COLUMNS = {
-    "loss": "{:#.4g}",
-    "metric": "{:#.4g}",
     "bytes_per_step": "{:,.0f}",
+    "total_bytes": "{:,.0f}",
     "compression_ratio": "{:,.2f}",
     "autoencoder_error": "{:.2f}",
     "correlation": "{:.3f}",
@@ -104,62 +122,38 @@ class Comparison:
         return [{k: v for k, v in vars(row).items() if k != "runs"} for row in self.rows]
 
     def __repr__(self) -> str:
-        records = self.records()
-        columns = [["spec", *(row.spec for row in self.rows)]]
+        rows = self.rows
+        columns = [["spec", *(row.label for row in rows)]]
+        columns.append(["loss", *(_cell(_FIGURE, row.loss, row.loss_std) for row in rows)])
+        for name in dict.fromkeys(name for row in rows for name in row.metrics):
+            cells = (_cell(_FIGURE, r.metrics.get(name), r.metrics_std.get(name)) for r in rows)
+            columns.append([name, *cells])
         for name, form in _COLUMNS.items():
-            if any(cells := [_cell(form, r[name], r.get(f"{name}_std")) for r in records]):
-                columns.append([name.replace("_", " "), *cells])
+            columns.append([name.replace("_", " "), *(_cell(form, getattr(r, name)) for r in rows)])
+        columns = [column for column in columns if any(column[1:])]
         for k, column in enumerate(columns):
             width = max(map(len, column))
             column[:] = [cell.rjust(width) if k else cell.ljust(width) for cell in column]
         lines = ["  ".join(cells).rstrip() for cells in zip(*columns, strict=True)]
         for k, row in enumerate(self.rows, 1):
             lines[k] = lines[k] if row.status == "ok" else f"{columns[0][k]}  {row.status}"
+        lines += [f"warning for {row.label}: {text}" for row in rows for text in row.warnings]
         return "\n".join(lines)
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Any:
-        """Draw the loss and the metric by step, and the metric against the bytes sent so far.
+        """Draw the loss and each metric by step, and the first metric against the bytes so far.
 
-        Lines are means over the seeds, and bands their range. Without a metric, the loss takes its
-        place. Saves the figure if there is a path, and returns it. Needs the extra ``plot``.
+        Lines are means over the seeds, and bands their range. The vertical axes fit the second half
+        of the finished runs. Without a metric, the loss takes its place. Saves the figure if there
+        is a path, and returns it. Needs the extra ``plot``.
         """
-        from matplotlib import pyplot
-
-        has_metric = any(run.metrics for row in self.rows for run in row.runs)
-        figure, panels = pyplot.subplots(1, 2 + has_metric, figsize=(13, 4), layout="constrained")
-        for k, row in enumerate(self.rows):
-            count = min(len(run.losses) for run in row.runs)
-            # A hundred means over consecutive steps hide the noise of single batches.
-            ends = np.unique(np.linspace(0, count, 101).astype(int))
-            curves = [[fmean(r.losses[a:b]) for a, b in itertools.pairwise(ends)] for r in row.runs]
-            steps, style = ends[1:], {"color": f"C{k - 1}" if k else "black"}
-            label = row.spec if row.status == "ok" else f"{row.spec} (unfinished)"
-            _draw(panels[0], steps, curves, label=label, **style)
-            if has_metric:
-                common = set.intersection(*(set(run.metrics) for run in row.runs))
-                steps = np.array(sorted(common - {0}), int)
-                curves = [[run.metrics[step] for step in steps] for run in row.runs]
-                _draw(panels[1], steps, curves, **style)
-            sent = np.mean([np.cumsum(run.sent_bytes[:count]) for run in row.runs], 0)
-            _draw(panels[-1], sent[steps - 1], curves, marker="o", markevery=[-1], **style)
-        name = "metric" if has_metric else "training loss"
-        panels[1].set(xlabel="step", ylabel=name)
-        panels[0].set(xlabel="step", ylabel="training loss")
-        panels[-1].set(xlabel="bytes that a rank has sent", ylabel=name, xscale="log")
-        panels[0].legend()
+        figure = draw(self.rows)
         if path is not None:
             figure.savefig(path)
         return figure
 
 
-def _cell(form: str, mean: float | None, spread: float | None) -> str:
+def _cell(form: str, mean: float | None, spread: float | None = None) -> str:
     return (
         "" if mean is None else form.format(mean) + ("" if spread is None else f" ± {spread:.2g}")
     )
-
-
-def _draw(axes: Any, x: Any, curves: Sequence[Sequence[float]], **style: Any) -> None:
-    if len(x):
-        axes.plot(x, np.mean(curves, 0), **style)
-        low, high = np.min(curves, 0), np.max(curves, 0)
-        axes.fill_between(x, low, high, color=style["color"], alpha=0.15, linewidth=0)

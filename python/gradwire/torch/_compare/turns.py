@@ -1,0 +1,71 @@
+"""Lets logical ranks take turns with one model, each with its own copy of what passes change."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from gradwire.torch._compare.replica import Replica
+from gradwire.torch._compare.snapshot import Saved, SavedItems, Snapshot
+
+
+class Turns:
+    """Rank 0 comes last in a step, so that the model is its own between steps."""
+
+    def __init__(self, replicas: Sequence[Replica], ranks: int, original: Snapshot) -> None:
+        """original: it saves a second copy of the weights that never change."""
+        self._replicas, self._first = replicas, replicas[0]
+        self._root = self._first.model, self._first.weights
+        self._current = original
+        self._own = [Snapshot() for _ in range(ranks)]
+
+    def snapshot(self) -> Snapshot:
+        """Return what the model holds now."""
+        return Snapshot.of(self._root, self._current)
+
+    def begin_step(self) -> None:
+        """Give all ranks what the optimizers have done, and rank 0's buffers, as DDP does."""
+        model = self._first.model
+        for replica in self._replicas[1:]:
+            for module, first in zip(replica.model.modules(), model.modules(), strict=True):
+                for name, buffer in first.named_buffers(recurse=False, remove_duplicate=False):
+                    setattr(module, name, buffer.clone())
+        if len(self._replicas) > 1:
+            return
+        before, after = self._current, self.snapshot()
+        buffers = {*map(id, model.buffers()), *(id(module._buffers) for module in model.modules())}
+        changed = [key for key, saved in after.items() if saved is not before.get(key)]
+        self._own = [Snapshot(own or after) for own in self._own]
+        for own in self._own:
+            for key in changed:
+                own[key] = self._followed(own.get(key), before.get(key), after[key])
+            own.update((key, after[key]) for key in buffers & after.keys())
+        self._current = after
+
+    @contextlib.contextmanager
+    def of(self, rank: int) -> Iterator[Replica]:
+        if len(self._replicas) > 1:
+            yield self._replicas[rank]
+            return
+        self._own[rank].restore(self._current)
+        yield self._first
+        self._current = self._own[rank] = Snapshot.of(self._root, self._current, self._own[rank])
+
+    def _followed(self, own: Saved | None, before: Saved | None, after: Saved) -> Saved:
+        """Return a rank's content after a change that has been made to rank 0's."""
+        if own is None or before is None or own is before or own is after:
+            return after
+        own, old, new = copy.copy(own), before.content, after.content
+        if isinstance(own, SavedItems):
+            kept = {
+                key: value for key, value in own.content.items() if key in new or key not in old
+            }
+            own.content = kept | {k: v for k, v in new.items() if k not in old or v is not old[k]}
+        elif isinstance(own.owner, torch.Tensor) and own.owner.requires_grad:
+            own.content = new + (own.content - old)
+        else:
+            return after
+        return own
