@@ -281,10 +281,14 @@ def test_each_seed_gives_a_method_other_random_numbers(spec):
 
 
 def test_the_table_shows_each_warning_once_with_the_users_names():
-    table = small("topk(keep=0.9)", seeds=2)
+    def vector():
+        return nn.ParameterDict({"long": torch.ones(5000)})
+
+    given = {"make_model": vector, "loss": lambda model, _: model["long"].square().sum()}
+    table = small("powersgd", seeds=2, **given)
     (warning,) = table.rows[1].warnings
-    assert str(table).endswith(f"\nwarning for topk(keep=0.9): {warning}")
-    assert small("topk(keep=0.9)", seeds=[5]).rows[1].warnings == [warning]
+    assert "long" in warning
+    assert str(table).endswith(f"\nwarning for powersgd: {warning}")
 
 
 def test_a_spec_can_have_its_own_learning_rate():

@@ -164,6 +164,7 @@ CHANGES = {
     "frozen replaced": grow,
     "trained alike": lambda m, _: m.weight.data.mul_(0.9).sum(),
     "trained apart": lambda m, x: m.weight.data[x[0, :3].argmax()].mul_(0.5).sum(),
+    "view of a weight": lambda m, _: setattr(m, "row", m.weight.detach()[0]) or m.row.sum(),
     "number": count,
     "deque": lambda m, x: m.seen.append(x.mean()) or sum(m.seen),
     "tensor": lambda m, x: m.plain.add_(x.mean())[0],

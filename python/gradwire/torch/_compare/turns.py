@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 import torch
 
 from gradwire.torch._compare.replica import Replica
-from gradwire.torch._compare.snapshot import Saved, SavedItems, Snapshot
+from gradwire.torch._compare.snapshot import Saved, SavedItems, SavedTensor, Snapshot
 
 
 class Turns:
@@ -38,11 +38,16 @@ class Turns:
         before, after = self._current, self.snapshot()
         buffers = {*map(id, model.buffers()), *(id(module._buffers) for module in model.modules())}
         changed = [key for key, saved in after.items() if saved is not before.get(key)]
-        self._own = [Snapshot(own or after) for own in self._own]
-        for own in self._own:
-            for key in changed:
-                own[key] = self._followed(own.get(key), before.get(key), after[key])
-            own.update((key, after[key]) for key in buffers & after.keys())
+        # A rank's view of a weight or a buffer would bring back that tensor's old values.
+        tensors = {id(t): t for t in (*self._first.weights.values(), *model.buffers())}
+        memory = {_memory(after.get(key)) for key in tensors} - {None}
+        for rank, last in enumerate(self._own):
+            own = dict(last or after)
+            own |= {k: self._followed(own.get(k), before.get(k), after[k]) for k in changed}
+            own |= {key: after[key] for key in buffers & after.keys()}
+            self._own[rank] = Snapshot(
+                (k, saved) for k, saved in own.items() if k in tensors or _memory(saved) not in memory
+            )
         self._current = after
 
     @contextlib.contextmanager
@@ -69,3 +74,7 @@ class Turns:
         else:
             return after
         return own
+
+
+def _memory(saved: Saved | None) -> int | None:
+    return saved.owner.untyped_storage().data_ptr() if isinstance(saved, SavedTensor) else None
