@@ -13,6 +13,7 @@ import torch
 from gradwire.errors import ArgumentError
 from gradwire.torch._compare.averaging import Dense, Traffic
 from gradwire.torch._compare.gradients import Gradients, is_below
+from gradwire.torch._compare.heap import release_free_pages
 from gradwire.torch._compare.randomness import Generators
 from gradwire.torch._compare.replica import Replica
 from gradwire.torch._compare.snapshot import Snapshot
@@ -91,6 +92,8 @@ class Training:
                 waiting.append(rows)
             elif is_early:
                 self._hand_over(rank, idle[-1])
+            if is_first or not rank:  # Most of what the ranks keep is from the first step.
+                release_free_pages()
         gradients.unused = set.intersection(*idle)
         if is_first and (is_early or any(idle)):  # With idle ones, DDP keeps these buckets.
             gradients.arrange(is_split=any(idle), is_shared=is_early)

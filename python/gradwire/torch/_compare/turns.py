@@ -46,7 +46,9 @@ class Turns:
             own |= {k: self._followed(own.get(k), before.get(k), after[k]) for k in changed}
             own |= {key: after[key] for key in buffers & after.keys()}
             self._own[rank] = Snapshot(
-                (k, saved) for k, saved in own.items() if k in tensors or _memory(saved) not in memory
+                (k, saved)
+                for k, saved in own.items()
+                if k in tensors or _memory(saved) not in memory
             )
         self._current = after
 
