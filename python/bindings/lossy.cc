@@ -81,6 +81,10 @@ std::unique_ptr<Exchange> start_added(LossyBucket& bucket, const Shape& shards, 
   return bucket.reduce_added(step, {keep, learning_rate_ratio, {}, link_bytes_per_s}, shards);
 }
 
+void share_means(LossyBucket& bucket, const OutputBytes& memory) {
+  lossy::share_means(bucket, span_of(memory));
+}
+
 std::optional<MeanPiece> take_mean(LossyBucket& bucket, const OutputBytes& buffer) {
   const nb::gil_scoped_release released;
   return bucket.take_mean(span_of(buffer));
@@ -272,6 +276,7 @@ void bind_lossy(nb::module_& module) {
            "learning_rate_ratio"_a, "loss_scale"_a.none())
       .def("start_added", &start_added, "shards"_a, "step"_a, "keep"_a.none(),
            "learning_rate_ratio"_a, "link_bytes_per_s"_a, nb::keep_alive<0, 1>())
+      .def("share_means", &share_means, "memory"_a.noconvert())
       .def("take_mean", &take_mean, "buffer"_a.noconvert())
       .def("mean_norms", &LossyBucket::mean_norms, nb::call_guard<nb::gil_scoped_release>())
       .def("bytes", &LossyBucket::bytes)

@@ -9,4 +9,10 @@ namespace gradwire::lossy {
 /// their exchanges; it changes no result.
 void release_scratch(LossyState& state);
 
+/// Has the means of the tensors that `add` has put into their residuals written to `memory`, so
+/// that ranks which take turns and get equal means need only one copy. Call it between `add` and
+/// `reduce_added`. The memory has the bucket's size, and lasts until `take_mean` has given all.
+/// Throws the error for a gradient that the method has refused.
+void share_means(LossyBucket& bucket, std::span<std::uint8_t> memory);
+
 }  // namespace gradwire::lossy
