@@ -1,4 +1,7 @@
-"""What ``gradwire.torch.compare`` costs beyond plain training: ResNet-20, 16 ranks, batch 32."""
+"""What ``gradwire.torch.compare`` costs beyond plain training: ResNet-20, 16 ranks, batch 32.
+
+The memory is also measured on a perceptron, whose activations are too small to hide anything.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +38,14 @@ def resnet20() -> nn.Module:
     return nn.Sequential(*layer(3, 16), nn.ReLU(), *blocks, *head)
 
 
+def perceptron() -> nn.Module:
+    return nn.Sequential(*(nn.Linear(512, 512) for _ in range(16)))
+
+
+def perceptron_loss(model: nn.Module, size: int = 32) -> torch.Tensor:
+    return model(torch.randn(size, 512)).square().mean()
+
+
 def loss(model: nn.Module, size: int = 32) -> torch.Tensor:
     return nn.functional.cross_entropy(model(torch.randn(size, 3, 32, 32)), torch.arange(size) % 10)
 
@@ -62,21 +73,22 @@ def time_ratios() -> list[float]:
     return [statistics.median(ratios[k + 1 : k + STEPS - 1]) for k in range(0, len(steps), STEPS)]
 
 
-def memory(spec: str) -> float:
+def memory(spec: str, is_perceptron: bool = False) -> float:
     """Return the rise of the peak over that of plain training, in gradients per rank."""
 
     def peak() -> int:
         return 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0])
 
+    make, own_loss = (perceptron, perceptron_loss) if is_perceptron else (resnet20, loss)
     gradwire.torch.compare(resnet20, sgd, loss, [2], spec, steps=2, ranks=2)  # loads the code
-    optimizer = sgd(model := resnet20())
+    optimizer = sgd(model := make())
     for _ in range(2):
         optimizer.zero_grad()
-        loss(model).backward()
+        own_loss(model).backward()
         optimizer.step()
     before, size = peak(), sum(p.nbytes for p in model.parameters())
     del model, optimizer
-    gradwire.torch.compare(resnet20, sgd, loss, [32], spec, steps=3, ranks=RANKS, progress=False)
+    gradwire.torch.compare(make, sgd, own_loss, [32], spec, steps=3, ranks=RANKS, progress=False)
     return float((peak() - before) / size / RANKS)
 
 
@@ -87,6 +99,9 @@ def main() -> None:
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for spec, ratio, size in zip(SPECS, ratios, pool.imap(memory, SPECS), strict=True):
             print(f"{spec}: {ratio:.2f} times {RANKS} plain passes; {size:.2f} gradients per rank")
+            print(
+                f"{spec} on the perceptron: {pool.apply(memory, (spec, True)):.2f} gradients per rank"
+            )
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@ from gradwire.torch._loop.backward import BackwardPass
 from gradwire.torch._loop.passes import Passes
 from gradwire.torch._loop.reducer import LossyReducer
 from gradwire.torch._lossy.bucketing import PendingMean
+from gradwire.torch._lossy.mapped import zero_bytes
 from gradwire.torch._lossy.means import LossyMeans
 from gradwire.torch._lossy.tensors import CODED
 
@@ -109,6 +110,10 @@ class Lossy(Lossless):
         if layout.dtype not in CODED:
             return super()._average(bucket)
         buckets = [reducer.means.buckets for reducer in self.reducers]
+        if self.takes_early:  # A dense mean would otherwise take a gradient's memory on each rank.
+            means = zero_bytes(rows[0].nbytes)
+            for own in buckets:
+                own.bucket(layout).share_means(means)
         exchanges = [own.exchange_added(layout, (), self.step) for own in buckets]
 
         def after_turn(rank: int) -> None:
@@ -120,10 +125,10 @@ class Lossy(Lossless):
 
         sent, stats = self._run(exchanges, after_turn)
         message = 0
-        for rank, own in enumerate(stats):
+        for rank, found in enumerate(stats):
             self._passes[rank].end_bucket(PendingMean(layout, rows[rank % len(rows)], lambda: None))
             # Methods with rounds of their own do not count the tensors that they leave exact.
-            counted = own["lossy"]
+            counted = found["lossy"]
             exact = 0 if self.states[0].spans_model else counted["exact"]
             message += exact or (rows.shape[1] - counted["elements"]) * rows.element_size()
             message += counted["index"] + counted["values"] + counted["frames"]
