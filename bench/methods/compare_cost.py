@@ -99,9 +99,8 @@ def main() -> None:
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for spec, ratio, size in zip(SPECS, ratios, pool.imap(memory, SPECS), strict=True):
             print(f"{spec}: {ratio:.2f} times {RANKS} plain passes; {size:.2f} gradients per rank")
-            print(
-                f"{spec} on the perceptron: {pool.apply(memory, (spec, True)):.2f} gradients per rank"
-            )
+            size = pool.apply(memory, (spec, True))
+            print(f"{spec} on the perceptron: {size:.2f} gradients per rank")
 
 
 if __name__ == "__main__":
