@@ -92,8 +92,7 @@ class Training:
                 waiting.append(rows)
             elif is_early:
                 self._hand_over(rank, idle[-1])
-            if is_first or not rank:  # Most of what the ranks keep is from the first step.
-                release_free_pages()
+            release_free_pages()
         gradients.unused = set.intersection(*idle)
         if is_first and (is_early or any(idle)):  # With idle ones, DDP keeps these buckets.
             gradients.arrange(is_split=any(idle), is_shared=is_early)
