@@ -8,6 +8,10 @@ namespace gradwire::device::sparse {
 
 static_assert(kRun == feedback::kRunValues && kLanes == feedback::Lanes().size());
 
+Memory::~Memory() {
+  for (const Address floats : unused_) device_->free(floats, stream_);
+}
+
 Address Memory::allocate(std::size_t count) {
   const std::scoped_lock lock(mutex_);
   return device_->allocate(count * sizeof(float), stream_);

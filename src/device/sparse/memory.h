@@ -19,6 +19,12 @@ class Memory final : public feedback::DeviceMemory {
   Memory(Device& device, Stream stream, std::size_t reserve_bytes = kReserveBytes,
          std::optional<Stream> apart = {})
       : device_(&device), stream_(stream), apart_(apart), reserve_(device, reserve_bytes, stream) {}
+  Memory(const Memory&) = delete;
+  Memory(Memory&&) = delete;
+  Memory& operator=(const Memory&) = delete;
+  Memory& operator=(Memory&&) = delete;
+  /// No array is left then, so the waiting blends are dropped.
+  ~Memory() override;
 
   Address allocate(std::size_t count) override;
   void free(Address floats) noexcept override;
