@@ -24,7 +24,7 @@ _DENSE = {"color": "black", "linestyle": (0, (3, 2)), "linewidth": 2, "marker": 
 
 
 def draw(rows: Sequence[ComparisonRow]) -> Any:
-    from matplotlib import pyplot
+    from matplotlib import lines, pyplot
 
     metrics = list(dict.fromkeys(name for row in rows for run in row.runs for name in run.curves))
     labels = [row.label + ("" if row.status == "ok" else " (unfinished)") for row in rows]
@@ -35,7 +35,8 @@ def draw(rows: Sequence[ComparisonRow]) -> Any:
     size = _PANEL_INCHES * max(count, 3), _PANEL_INCHES + 0.22 * max(map(sum, columns))
     figure, panels = pyplot.subplots(1, count, figsize=size, layout="constrained")
     styles = [_DENSE, *map(_style, range(len(rows) - 1))]
-    for panel, name in zip(panels, [None, *metrics, (metrics or [None])[0]], strict=True):
+    names = [None, *metrics, metrics[0] if metrics else None]
+    for panel, name in zip(panels, names, strict=True):
         late: list[float] = []
         for row, style in zip(rows, styles, strict=True):
             steps, curves = _curves(row, name)
@@ -55,7 +56,7 @@ def draw(rows: Sequence[ComparisonRow]) -> Any:
             panel.set_ylim((min(late) - margin, max(late) + margin) if margin else None)
         panel.set(xlabel="step", ylabel=name or "training loss")
     panels[-1].set(xlabel="bytes that a rank has sent", xscale="log")
-    handles = [pyplot.Line2D([], [], **style) for style in styles]
+    handles = [lines.Line2D([], [], **style) for style in styles]
     figure.legend(
         handles, labels, loc="outside lower center", ncols=_LEGEND_COLUMNS, handlelength=4
     )

@@ -63,7 +63,9 @@ class SavedTensor(Saved):
         if (now.dtype, now.device) != (then.dtype, then.device):
             return False
         bits = _INTEGERS[now.element_size()] if now.is_floating_point() else None  # for NaN
-        return torch.equal(now.view(bits), then.view(bits)) if bits else torch.equal(now, then)
+        if bits:
+            now, then = now.view(bits), then.view(bits)
+        return bool(torch.equal(now, then))
 
     def restore(self) -> None:
         self.owner.data = self._data.copy_(self.content)
@@ -125,12 +127,13 @@ class Snapshot(dict[int, Saved]):
 
 def reachable(root: object) -> Iterator[tuple[Any, type[Saved] | None]]:
     """Yield each object once, with the class that can save its content."""
-    seen, pending = set(), [root]
+    seen: set[int] = set()
+    pending: list[Any] = [root]
     while pending:
         if id(owner := pending.pop()) in seen:
             continue
         seen.add(id(owner))
-        kind, parts = _handling(type(owner))  # type: ignore[arg-type]
+        kind, parts = _handling(type(owner))  # type: ignore[arg-type, unused-ignore]
         if kind is SavedTensor and not _is_plain(owner):
             kind = None
         yield owner, kind

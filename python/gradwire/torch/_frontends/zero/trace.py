@@ -67,7 +67,7 @@ class Tracer:
             if vars(tensor).pop("_trace", None):
                 del tensor._is_whole
             if type(tensor) is _Traced:
-                tensor.__class__ = torch.Tensor
+                tensor.__class__ = torch.Tensor  # type: ignore[assignment, unused-ignore]
         self._tensors.clear()
 
 
