@@ -225,7 +225,7 @@ void bind_loop(nb::module_& module) {
       .def("before_pass",
            [](Loop& loop, nb::handle object) {
              PythonProbe probe(object);
-             return loop.before_pass(probe);
+             loop.before_pass(probe);
            })
       .def("after_pass",
            [](Loop& loop, nb::handle object) {

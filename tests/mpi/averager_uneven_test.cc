@@ -66,7 +66,10 @@ TEST(AveragerUneven, ARankThatFailsItsPassNeedsNoSamples) {
     const auto error_with = [&](std::optional<std::uint64_t> samples, unsigned culprit) {
       Values values = draw_gradient(averager, 0);
       return common_error(ErrorKind::invalid_argument, [&] {
-        if (world_rank() != culprit) return averager.average(values, samples);
+        if (world_rank() != culprit) {
+          averager.average(values, samples);
+          return;
+        }
         averager.begin(values);
         // The ranks' opening vote ends meanwhile.
         std::this_thread::sleep_for(std::chrono::milliseconds(30));

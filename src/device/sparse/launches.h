@@ -98,22 +98,22 @@ struct Reserve {
 };
 
 struct Launch {
-  Address rows;
-  u32 tensors;
+  Address rows{};
+  u32 tensors{};
   DType coded = DType::f32;  ///< The method sees the values in this.
-  float loss_scale;          ///< or 0
-  float factor;              ///< of the means
-  bool refuses_exact;
-  u32 serial;
-  u32 party, parties;
-  Address messages;  ///< one for each party
-  u64 message_bytes;
-  Address progress, nodes;
-  Address tops;  ///< the largest magnitude of each line of the residuals, rounded up to 16 bits
-  Address dense, lacks;
-  Reserve reserve;
-  Address findings;
-  Address obstacles;  ///< It is pinned, and gets those of each party.
+  float loss_scale{};        ///< or 0
+  float factor{};            ///< of the means
+  bool refuses_exact{};
+  u32 serial{};
+  u32 party{}, parties{};
+  Address messages{};  ///< one for each party
+  u64 message_bytes{};
+  Address progress{}, nodes{};
+  Address tops{};  ///< the largest magnitude of each line of the residuals, rounded up to 16 bits
+  Address dense{}, lacks{};
+  Reserve reserve{};
+  Address findings{};
+  Address obstacles{};  ///< It is pinned, and gets those of each party.
 };
 
 /// to = own_factor * own + other_factor * other, as feedback::DeviceMemory::Blend.
