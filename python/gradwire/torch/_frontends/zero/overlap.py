@@ -16,13 +16,12 @@ from typing import Any
 
 import torch
 
-from gradwire import _core
 from gradwire.torch import _compat
 from gradwire.torch._comm import finalizers
 from gradwire.torch._frontends.zero.owned import Bucket
+from gradwire.torch._lossy.hashes import hash_of
 
 _PAUSE = 100  # steps without overlap after a wrong prediction
-_MIXER = 0x2545F4914F6CDD1D
 
 
 class EarlyReduction:
@@ -56,14 +55,6 @@ class EarlyReduction:
             if self._is_early:
                 self._sent_hash = hash_of(packed)
         return packed
-
-
-def hash_of(packed: torch.Tensor) -> int | torch.Tensor:
-    if packed.is_cpu:
-        return _core.xxh3_64(packed.view(torch.uint8).numpy())
-    words = packed.view(torch.int16 if packed.element_size() == 2 else torch.int32)
-    odd = torch.arange(1, 2 * len(words), 2, device=packed.device)
-    return odd.mul_(_MIXER).mul_(words).sum()  # modulo 2^64, where an odd factor loses no change
 
 
 class EarlyReductions:

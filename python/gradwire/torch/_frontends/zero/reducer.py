@@ -19,9 +19,10 @@ from gradwire.torch._config.options import Arguments, Options
 from gradwire.torch._config.support import check_support
 from gradwire.torch._frontends.zero.edits import EditWatch
 from gradwire.torch._frontends.zero.lossy import LossyGradients
-from gradwire.torch._frontends.zero.overlap import EarlyReductions, hash_of
+from gradwire.torch._frontends.zero.overlap import EarlyReductions
 from gradwire.torch._frontends.zero.owned import Bucket, Owned, bucket_members
 from gradwire.torch._lossy.facts import fingerprint
+from gradwire.torch._lossy.hashes import hash_of
 from gradwire.torch._session.dcp_bytes import for_dcp
 from gradwire.torch._session.joining import open_session
 from gradwire.torch._stats import Counters
@@ -295,7 +296,7 @@ class Reducer:
 def _digest(gradient: Any) -> list[int]:
     if gradient is None:
         return fingerprint("")
-    return fingerprint(str(int(hash_of(gradient.detach().to_dense().contiguous().view(-1)))))
+    return fingerprint(str(int(hash_of(gradient.detach().to_dense().contiguous()))))
 
 
 def _checksum(gradient: Any) -> tuple[int, int]:
