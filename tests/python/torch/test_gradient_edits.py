@@ -49,6 +49,10 @@ def write_through_numpy(model):
     model[0].weight.grad.view(torch.uint8).numpy()[5, 8] ^= 1
 
 
+def scale_rows(gradient, rows, factor):
+    gradient[rows] *= factor
+
+
 SCALING = {
     "none": lambda model: None,
     "divided": each(lambda p: p.grad.div_(3)),
@@ -75,6 +79,8 @@ SCALING = {
     "with out=": each(lambda p: torch.div(p.grad, 3, out=p.grad)),
     "by operators": each(lambda p: operator.itruediv(operator.imul(p.grad, 2), 3)),
     "transposed": each(lambda p: p.grad.t().div_(3)),
+    "in parts": each(lambda p: [part.div_(3) for part in p.grad.chunk(2)]),
+    "some rows": each(lambda p: scale_rows(p.grad, slice(2, 5), 0.5)),
     "infinite norm": clip_norm(torch.inf),
     "infinite values": clip_value(torch.inf),
     "infinite limits": each(lambda p: p.grad.clamp_(-torch.inf, torch.inf).clip_(max=torch.inf)),
@@ -92,6 +98,7 @@ IDLE = {
     "no NaN, with out=": each(lambda p: torch.nan_to_num(p.grad, out=p.grad)),
     "no NaN, replaced": each(lambda p: setattr(p, "grad", p.grad.nan_to_num())),
     "own factor of 1": each(lambda p: p.grad.div_(p.grad.abs().max().clamp(min=1e4) / 1e4)),
+    "rows by their own 1": each(lambda p: scale_rows(p.grad, slice(2), p.grad.max() ** 0)),
     "one finite limit": each(lambda p: p.grad.clamp_(-torch.inf, 1e4)),
     "one bit through NumPy": write_through_numpy,
     "faint decay": each(lambda p: p.grad.add_(p.detach(), alpha=1e-30)),
@@ -105,6 +112,9 @@ OTHERS = {
     "normalized": each(lambda p: p.grad.data.div_(p.grad.norm())),
     "by its norm as a float": each(lambda p: p.grad.div_(p.grad.double().norm().item())),
     "by rank": each(lambda p: p.grad.mul_(1 + dist.get_rank())),
+    "some rows, by rank": each(lambda p: scale_rows(p.grad, slice(2), 1 + dist.get_rank())),
+    "other rows by rank": each(lambda p: scale_rows(p.grad, dist.get_rank(), 0.5)),
+    "signs of rows": each(lambda p: operator.setitem(p.grad, slice(2), p.grad[:2].sign_())),
 }
 
 
@@ -320,6 +330,94 @@ def test_gradients_may_be_assigned_after_zero_grad():
     successes(run_ranks(check_own_sums, 2))
 
 
+def move(total, p):
+    total += p.grad
+    p.grad = None
+
+
+#: Each adds a parameter's gradient to the loop's own sum.
+HOOKS = {
+    "moved": move,
+    "zeroed": lambda total, p: (total.add_(p.grad.data, alpha=0.5), p.grad.zero_()),
+    "left": lambda total, p: total.add_(p.grad.double()),
+    "clamped": lambda total, p: (p.grad.clamp_(-0.01, 0.01), move(total, p)),
+    "as a clamped copy": lambda total, p: total.add_(p.grad.nan_to_num().clamp(-0.01, 0.01)),
+    "weighed": lambda total, p: total.add_(p.grad * (1 + dist.get_rank())),
+}
+
+
+def check_sums_in_hooks(rank, world, is_hooked_first):
+    def train_with(hook, is_sharded, edit=SCALING["divided"], between=SCALING["none"]):
+        model = layers()
+        totals = {p: torch.zeros_like(p) for p in model.parameters()}
+        make = partial(ShardedOptimizer, torch.optim.SGD) if is_sharded else torch.optim.SGD
+        optimizer = None if is_hooked_first else make(model.parameters(), lr=0.125)
+
+        def add(p):
+            hook(totals[p], p)
+
+        for p in totals:
+            p.register_post_accumulate_grad_hook(add)
+        optimizer = optimizer or make(model.parameters(), lr=0.125)
+        for step in range(3):
+            backward(model, 2 * step)
+            between(totals.values())
+            backward(model, 2 * step + 1)
+            for p, total in totals.items():
+                if not is_sharded:
+                    dist.all_reduce(total.div_(world))
+                p.grad = total
+            edit(model)
+            optimizer.step()
+            optimizer.zero_grad()
+            torch._foreach_zero_(list(totals.values()))
+        return weights(model)
+
+    for name, hook in HOOKS.items():
+        torch.testing.assert_close(train_with(hook, True), train_with(hook, False), msg=name)
+    for edits in (
+        {"edit": clip_norm(1e4)},
+        {"between": lambda totals: [total.clamp_(-1e4, 1e4) for total in totals]},
+    ):
+        with pytest.raises(ArgumentError, match="changed after backward"):
+            train_with(move, True, **edits)
+
+
+@pytest.mark.parametrize("is_hooked_first", [False, True])
+def test_sums_that_hooks_make_are_judged_like_other_gradients(is_hooked_first):
+    successes(run_ranks(check_sums_in_hooks, 2, is_hooked_first))
+
+
+def check_norms_from_hooks(rank, world):
+    model, optimizer = sharded(layers())
+    squares = torch.zeros(())
+
+    def add_square(p):
+        squares.add_(p.grad.square().sum())
+
+    for p in model.parameters():
+        p.register_post_accumulate_grad_hook(add_square)
+    scale = each(lambda p: p.grad.div_(squares.sqrt().clamp(min=1e4)))
+    train(model, optimizer, lambda model: (dist.all_reduce(squares), scale(model)))
+    with pytest.raises(ArgumentError, match="changed after backward"):
+        train(model, optimizer, scale)
+
+
+def check_failed_pass(rank, world):
+    model, optimizer = sharded(layers())
+    model[0].weight.register_hook(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        backward(model)
+    clip_value(1e4)(model)
+    with pytest.raises(ArgumentError, match="changed after backward"):
+        optimizer.step()
+
+
+@pytest.mark.parametrize("check", [check_norms_from_hooks, check_failed_pass])
+def test_what_hooks_may_do_ends_with_their_pass(check):
+    successes(run_ranks(check, 2))
+
+
 def check_specs(rank, world):
     for spec in ("none", "topk", "qsgd", "disabled"):
         check_refusals(rank, world, torch.float32, spec)
@@ -355,7 +453,7 @@ def test_an_edit_that_changes_one_rank_or_one_element_is_refused_on_all():
 
 def check_means(rank, world):
     for name, edit in (OTHERS | IDLE).items():
-        if name != "by rank":
+        if "by rank" not in name:
             expected = train(*replicated(layers()), edit)
             assert torch.equal(train(*attached(layers()), edit), expected), name
             both = sharded(DistributedDataParallel(layers()))  # as Trainer and Lightning do

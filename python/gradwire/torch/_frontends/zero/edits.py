@@ -53,8 +53,7 @@ class EditWatch:
 
         def accumulated(_: Any) -> None:
             if (watch := reference()) is not None:
-                watch._accumulated.add(k)
-                watch._await_end_of_pass()
+                watch._note_accumulated(k)
 
         def assigned(gradient: torch.Tensor) -> None:
             if not is_traced(gradient):
@@ -64,6 +63,7 @@ class EditWatch:
             is_trained, parameter.requires_grad = parameter.requires_grad, True  # it may thaw
             first = parameter.register_hook(computed)
             second = parameter.register_post_accumulate_grad_hook(accumulated)
+            _run_first(second)
             parameter.requires_grad = is_trained
             third = assignments.watch(parameter, assigned)
             undo = (first.remove, second.remove, third)
@@ -147,6 +147,14 @@ class EditWatch:
         self._computed[k] = weakref.ref(gradient)
         self._await_end_of_pass()
 
+    @_compat.outside_compiler
+    def _note_accumulated(self, k: int) -> None:
+        """The script's hooks follow, and may add the gradient to sums of their own."""
+        self._accumulated.add(k)
+        if (gradient := self._parameters[k].grad) is not None:
+            self._tracer.open(gradient, self._before.get(k, CLEARED).plus(_PASS))
+        self._await_end_of_pass()
+
     def _await_end_of_pass(self) -> None:
         if (number := _compat.backward_pass_id()) is None:
             self._end_pass()
@@ -169,6 +177,13 @@ class EditWatch:
             else:  # The pass may have reached it on other ranks.
                 extend(gradient, _PASS)
         self._accumulated, self._computed, self._before = set(), {}, {}
+
+
+def _run_first(handle: Any) -> None:
+    """Autograd runs hooks in the order of their insertion, whatever ``move_to_end`` has done."""
+    hooks = handle.hooks_dict_ref()
+    for key in [key for key in hooks if key != handle.id]:
+        hooks[key] = hooks.pop(key)
 
 
 def _pair(weight: float) -> tuple[int, int]:

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 
 from gradwire.torch import _compat
-from gradwire.torch._frontends.zero.overlap import hash_of
 from gradwire.torch._frontends.zero.terms import EDITED, Terms, derive
+from gradwire.torch._lossy.hashes import hash_of
 
 _UNSCALE = "amp_foreach_non_finite_check_and_unscale"
 _COLLECTIVES = {"all_reduce", "broadcast"}
@@ -32,6 +32,10 @@ class _Trace:
         self.terms: Terms | None = None
         self.hash: Any = None  #: after the last call that wrote, unless no write can matter
         self.parts: dict[int, weakref.ref[Any]] = {}  #: the gradients in this flat buffer, by id
+        self.opened_in: int | None = None  #: a backward pass, whose hooks may edit it
+
+    def is_open(self) -> bool:
+        return self.opened_in is not None and self.opened_in == _compat.backward_pass_id()
 
     def set(self, tensor: torch.Tensor, terms: Terms | None) -> None:
         is_sum = terms is not None and terms.weights and terms.is_edited is not True
@@ -54,6 +58,11 @@ class Tracer:
             if (flat := _trace_of(base)) is None or not flat.parts:
                 (flat := self.follow(base, _Trace(self))).set(base, EDITED)
             flat.parts[id(gradient)] = weakref.ref(gradient)
+
+    def open(self, gradient: torch.Tensor, terms: Terms) -> None:
+        """Trace it, but count edits as part of the running backward pass, as DDP would."""
+        trace = self.follow(gradient, _Trace(self))
+        trace.terms, trace.opened_in = terms, _compat.backward_pass_id()
 
     def follow(self, tensor: Any, trace: _Trace, *, is_whole: bool = True) -> _Trace:
         if type(tensor) is torch.Tensor:  # Of another subclass, only the hash tells.
@@ -97,10 +106,7 @@ def _trace_of(value: Any) -> _Trace | None:
 
 
 def _hash(tensor: torch.Tensor) -> Any:
-    """In the order of the memory, so that it is the same for a transposed view."""
-    values = _compat.stored_values(tensor.detach())
-    order = sorted(range(values.dim()), key=values.stride, reverse=True)
-    return hash_of(values.permute(order).contiguous().view(-1).as_strided([values.numel()], [1]))
+    return hash_of(_compat.stored_values(tensor.detach()))
 
 
 class _Traced(torch.Tensor):  # type: ignore[misc]
@@ -144,12 +150,15 @@ def _call(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     is_write = _is_in_place(called) or kwargs.get("inplace")
     operands = [*args, *(kwargs[key] for key in ("input", "tensor", "other") if key in kwargs)]
     if name in _COLLECTIVES:  # A norm is no longer this rank's own.
-        if (trace := _trace_of(operands[0])) and trace.terms and trace.terms.is_edited is True:
+        trace = _trace_of(operands[0])
+        if trace and trace.terms and (trace.terms.is_edited is True or operands[0].numel() == 1):
             trace.terms = None
         return function(*args, **kwargs)
     if name in _REFLECTED:
         name, operands = name[1:], operands[::-1]
     elif name == "setitem":
+        if (trace := _trace_of(args[2])) and trace is _trace_of(args[0]) and _is_at(*args):
+            return function(*args, **kwargs)  # It ends ``gradient[index] *= factor``.
         name, is_write, operands = "copy", True, [_selected(*args[:2]), args[2]]
     elif name == _UNSCALE:
         name, operands = "mul", [args[0], args[2]]
@@ -177,6 +186,10 @@ def _is_in_place(name: str) -> bool:
     return name.endswith("_") and not name.endswith("__")
 
 
+def _is_at(tensor: Any, index: Any, value: Any) -> bool:
+    return bool(tensor[index].is_set_to(value))
+
+
 def _selected(tensor: Any, index: Any) -> Any:
     """Stands for ``tensor[index]`` as the target of a write."""
     is_all = index is ... or (type(index) is slice and index == slice(None))
@@ -197,15 +210,29 @@ def _writes(
         operands = [0 if one is target and name == "add" else one for one in operands]
         terms = None if target.requires_grad else derive(name, operands, options, terms_of)
         return [(target, _Trace(source.tracer), terms)] if terms else []
+    if trace.is_open():
+        return []
     if trace.parts:
         parts = [part for one in trace.parts.values() if (part := one()) is not None]
         rows = [(part, [part if one is target else one for one in operands]) for part in parts]
         return [one for part, row in rows for one in _writes(name, part, row, options)]
+    if not target._is_whole and name in ("mul", "div") and operands[0] is target:
+        return [(target, trace, _scaled_in_part(name, operands, options))]
     if not target._is_whole:
         is_sum = name in ("copy", "add") and is_traced(operands[-1])  # as into a loop's own buffer
         terms = derive("add", operands, options, terms_of) if is_sum else None
         return [(target, trace, EDITED if terms is None else terms._replace(is_mixed=True))]
     return [(target, trace, derive(name, operands, options, terms_of))]
+
+
+def _scaled_in_part(name: str, operands: list[Any], options: dict[str, Any]) -> Terms:
+    """One more weight stands for the part and its factor, in which the ranks must agree."""
+    part, *others = operands
+    factor = derive(name, operands, options, lambda one: Terms() if one is part else None)
+    if _source(others) or not factor or factor.is_edited or not factor.weights:
+        return EDITED
+    weight = hash((*factor.weights, part.storage_offset(), *part.shape, *part.stride()))
+    return (terms_of(part) or EDITED).plus(Terms((float(weight),)))
 
 
 def _follow_result(name: str, operands: list[Any], options: dict[str, Any], result: Any) -> None:
@@ -219,6 +246,10 @@ def _follow_result(name: str, operands: list[Any], options: dict[str, Any], resu
             trace.tracer.follow(result, trace, is_whole=is_whole)
         return
     terms = derive(name, operands, options, terms_of)
+    traces = filter(None, map(_trace_of, _flat([*operands, *options.values()])))
+    if terms and source.terms and result.numel() > 1 and all(map(_Trace.is_open, traces)):
+        source.tracer.open(result, source.terms)  # A single number, such as a norm, is no gradient.
+        return
     # A loss or a weight that is computed from gradients has gradients of its own.
     if terms and not (result.requires_grad and (terms.is_edited is True or terms.is_mixed)):
         source.tracer.follow(result, _Trace(source.tracer)).set(result, terms)
