@@ -192,6 +192,33 @@ def test_the_compression_ratio_is_of_one_message_whatever_the_ranks(ranks):
     assert 32 / (0.25 * 32 + 2) < sparse < 32 / (0.25 * 24)  # An index takes under 8 bits.
 
 
+def check_ratio_of_bfloat16(rank, world):
+    def make_model():
+        return nn.Linear(128, 128).bfloat16()
+
+    def square(model, x):
+        return model(x).square().mean()
+
+    data = list(torch.randn(world, 8, 128, generator=torch.manual_seed(0)).bfloat16())
+    for spec in ("powersgd", "sgc", "lgc(warmup=0,dense_below=1000)"):
+        torch.manual_seed(SEED)
+        model = nn.parallel.DistributedDataParallel(make_model())
+        optimizer, _ = sgd(model)
+        state = gradwire.torch.attach(model, spec, optimizer=optimizer, nodes=range(world))
+        square(model, data[rank]).backward()
+        optimizer.step()
+        own = state.stats().lossy
+        state.close()
+        total = torch.tensor(own.exact_bytes + own.index_bytes + own.value_bytes + own.frame_bytes)
+        torch.distributed.all_reduce(total)
+        row = compare(make_model, sgd, square, data, spec, steps=1, ranks=world).rows[1]
+        assert row.compression_ratio == 2 * 129 * 128 / (int(total) / world), spec
+
+
+def test_the_compression_ratio_of_a_bfloat16_model_follows_a_real_jobs_statistics():
+    successes(run_ranks(check_ratio_of_bfloat16, 2))
+
+
 def test_ranks_share_one_gradients_memory_under_a_lossy_method():
     sizes = []
 

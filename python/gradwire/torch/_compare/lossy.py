@@ -127,11 +127,7 @@ class Lossy(Lossless):
         message = 0
         for rank, found in enumerate(stats):
             self._passes[rank].end_bucket(PendingMean(layout, rows[rank % len(rows)], lambda: None))
-            # The papers count exact tensors at their dense size, unless the method has coded them.
-            counted = found["lossy"]
-            exact = 0 if self.states[0].spans_model else counted["exact"]
-            message += exact or (rows.shape[1] - counted["elements"]) * rows.element_size()
-            message += counted["index"] + counted["values"] + counted["frames"]
+            message += sum(found["lossy"][key] for key in ("exact", "index", "values", "frames"))
         return Traffic(sent, message / self.ranks)
 
 
