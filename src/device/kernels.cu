@@ -12,7 +12,10 @@ constexpr u32 kAllLanes = ~0U;
 
 GRADWIRE_PRIMITIVE u32 lane() { return threadIdx.x; }
 GRADWIRE_PRIMITIVE u32 block() { return blockIdx.x; }
-GRADWIRE_PRIMITIVE void* memory_at(Address address) { return __cvta_global_to_generic(address); }
+GRADWIRE_PRIMITIVE void* memory_at(Address address) {
+  asm("" : "+l"(address));  // Without this, the optimizer of nvcc 13.0 never ends.
+  return __cvta_global_to_generic(address);
+}
 GRADWIRE_PRIMITIVE u32 shared_place(const void* pointer) {
   return __cvta_generic_to_shared(pointer);
 }
