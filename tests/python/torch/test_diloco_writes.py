@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from gradwire import ArgumentError
 from gradwire.torch import DiLoCo, _compat
-from gradwire.torch._frontends.diloco import hashes
+from gradwire.torch._lossy import hashes
 from ranks import run_ranks, successes
 from torch import nn
 
