@@ -198,3 +198,30 @@ def test_each_rank_has_its_own_copy_of_what_a_pass_changes(name):
     given = {"make_model": lambda: model, "make_optimizer": make_optimizer, "loss": scaled}
     dense, none = curves(metric=lambda model: model(X[0]).sum(), **given)
     assert dense == none == pytest.approx(expected, rel=1e-5)  # The sums have another order.
+
+
+class Fields(dict):
+    __getattr__ = dict.__getitem__
+
+
+def test_a_batch_may_be_a_dict_that_shows_its_items_as_attributes():
+    def clearing(model, batch):
+        found = loss(model, (batch.x.clone(), batch.y))
+        batch.x.zero_()
+        return found
+
+    data = [Fields(x=x, y=y) for x, y in DATA]
+    assert curves(loss=clearing, data=data) == curves()
+
+
+def test_a_batch_may_have_columns_of_one_element_or_none():
+    labels = torch.zeros(1, 5, dtype=torch.int64)
+    strided = [(x[:1], labels[:, 2], labels[:0, 2]) for x in X]
+    assert curves(data=strided) == curves(data=[(x[:1], labels[0, :1]) for x in X])
+
+
+@pytest.mark.slow
+def test_an_exported_model_trains_although_it_has_no_modes():
+    model = linear()
+    exported = torch.export.export(copy.deepcopy(model), (X[0],)).module()
+    assert curves(make_model=lambda: exported) == curves(make_model=lambda: model)

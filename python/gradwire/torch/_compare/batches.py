@@ -49,13 +49,22 @@ class Batches:
 
     def _copy(self, batch: Any) -> Any:
         """By itself, ``deepcopy`` would copy the whole tensor of which a batch is a slice."""
-        copies = {}
+        copies: dict[int, Any] = {}
+        # ``deepcopy`` probes for attributes, to which these may answer with a KeyError.
+        records: list[dict[Any, Any]] = []
         for part, kind in reachable(batch):
             if isinstance(part, torch.Tensor) and not part.requires_grad:
                 copies[id(part)] = part.clone()
                 if kind is SavedTensor and not part.is_quantized:
-                    values = copies[id(part)].cpu().reshape(-1).view(torch.uint8)
-                    self.checksum = zlib.crc32(values.numpy().data, self.checksum)
+                    values = copies[id(part)].cpu().contiguous().as_strided([part.numel()], [1])
+                    self.checksum = zlib.crc32(values.view(torch.uint8).numpy().data, self.checksum)
             elif isinstance(part, torch.Tensor | torch.nn.Module) or is_opaque(part):
                 copies[id(part)] = part
+            elif isinstance(part, dict) and hasattr(type(part), "__getattr__"):
+                copies[id(part)] = type(part).__new__(type(part))
+                records.append(part)
+        for part in records:
+            items, attributes = copy.deepcopy(({**part}, {**vars(part)}), copies)
+            vars(copies[id(part)]).update(attributes)
+            copies[id(part)].update(items)
         return copy.deepcopy(batch, copies)

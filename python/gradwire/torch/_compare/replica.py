@@ -72,7 +72,8 @@ class Replicas:
                     f"logical ranks cannot run {type(module).__name__}; leave it out"
                 )
         undo.callback((given := Snapshot.of(model)).restore)
-        model.train()
+        with contextlib.suppress(NotImplementedError):  # An exported model has no modes.
+            model.train()
         models = [model, *(copy.deepcopy(model) for _ in range(1, count))]
         rate = {} if lr is None else {"lr": lr}
         replicas = [Replica(each, self._make_optimizer(each, **rate), seed) for each in models]

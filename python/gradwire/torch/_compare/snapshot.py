@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_ATOMS = {bool, int, float, str, bytes, type(None)}
 
 
 class Saved:
@@ -138,7 +139,8 @@ def reachable(root: object) -> Iterator[tuple[Any, type[Saved] | None]]:
             kind = None
         yield owner, kind
         for find in parts:
-            pending += find(owner)
+            if not _ATOMS.issuperset(map(type, find(owner))):  # A vocabulary is passed quickly.
+                pending += find(owner)
 
 
 def is_opaque(owner: object) -> bool:
