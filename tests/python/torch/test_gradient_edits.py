@@ -45,6 +45,12 @@ def scale_by_joint_norm(model):
     nn.utils.clip_grads_with_norm_(model.parameters(), 1e4, norm)
 
 
+def scale_by_the_mean(parameter):
+    total = parameter.grad.clone()
+    dist.all_reduce(total, dist.ReduceOp.AVG)
+    parameter.grad.mul_(0.5 * total.abs().max() ** 0)
+
+
 def write_through_numpy(model):
     model[0].weight.grad.view(torch.uint8).numpy()[5, 8] ^= 1
 
@@ -76,6 +82,7 @@ SCALING = {
     "by 1 after its norm": each(lambda p: (p.grad.norm(), p.grad.mul_(75 / torch.tensor(75)))),
     "by a new tensor": each(lambda p: p.grad.mul_(p.grad.new_tensor(0.5))),
     "by a joint norm": scale_by_joint_norm,
+    "by a measure of the mean": each(scale_by_the_mean),
     "with out=": each(lambda p: torch.div(p.grad, 3, out=p.grad)),
     "by operators": each(lambda p: operator.itruediv(operator.imul(p.grad, 2), 3)),
     "transposed": each(lambda p: p.grad.t().div_(3)),

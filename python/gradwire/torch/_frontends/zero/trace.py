@@ -27,8 +27,8 @@ _REFLECTED = {"radd", "rsub", "rmul", "rdiv", "rtruediv"}
 class _Trace:
     """A tensor shares it with its views."""
 
-    def __init__(self, tracer: Tracer) -> None:
-        self.tracer = tracer
+    def __init__(self, tracer: Tracer, *, is_gradient: bool = False) -> None:
+        self.tracer, self.is_gradient = tracer, is_gradient
         self.terms: Terms | None = None
         self.hash: Any = None  #: after the last call that wrote, unless no write can matter
         self.parts: dict[int, weakref.ref[Any]] = {}  #: the gradients in this flat buffer, by id
@@ -51,7 +51,7 @@ class Tracer:
     def begin(self, gradient: torch.Tensor, terms: Terms) -> None:
         """Trace a gradient, and the flat buffer that it may be a view of."""
         with _compat.without_torch_functions():
-            self.follow(gradient, _Trace(self)).set(gradient, terms)
+            self.follow(gradient, _Trace(self, is_gradient=True)).set(gradient, terms)
             base = _compat.view_base(gradient)
             if base is gradient or type(base) not in _PLAIN or base.requires_grad:
                 return
@@ -61,7 +61,7 @@ class Tracer:
 
     def open(self, gradient: torch.Tensor, terms: Terms) -> None:
         """Trace it, but count edits as part of the running backward pass, as DDP would."""
-        trace = self.follow(gradient, _Trace(self))
+        trace = self.follow(gradient, _Trace(self, is_gradient=True))
         trace.terms, trace.opened_in = terms, _compat.backward_pass_id()
 
     def follow(self, tensor: Any, trace: _Trace, *, is_whole: bool = True) -> _Trace:
@@ -149,9 +149,8 @@ def _call(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     name = called.removeprefix("_foreach_").strip("_")
     is_write = _is_in_place(called) or kwargs.get("inplace")
     operands = [*args, *(kwargs[key] for key in ("input", "tensor", "other") if key in kwargs)]
-    if name in _COLLECTIVES:  # A norm is no longer this rank's own.
-        trace = _trace_of(operands[0])
-        if trace and trace.terms and (trace.terms.is_edited is True or operands[0].numel() == 1):
+    if name in _COLLECTIVES:  # A norm or a copy is no longer this rank's own.
+        if (trace := _trace_of(operands[0])) and not trace.is_gradient:
             trace.terms = None
         return function(*args, **kwargs)
     if name in _REFLECTED:
