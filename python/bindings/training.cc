@@ -112,7 +112,8 @@ void bind_values(nb::module_& module) {
       .def(nb::init<Optimizer::Kind, std::string, double, bool, bool, bool>(), "kind"_a, "name"_a,
            "momentum"_a, "nesterov"_a, "has_betas"_a, "normalizes"_a);
   nb::class_<training::Sight>(module, "Sight")
-      .def(nb::init<std::size_t, std::optional<double>>(), "tensor"_a, "size"_a.none());
+      .def(nb::init<std::size_t, std::optional<double>, bool>(), "tensor"_a, "size"_a.none(),
+           "has_stepped"_a = false);
   nb::class_<training::Outcome>(module, "Outcome")
       .def_ro("skipped", &training::Outcome::skipped)
       .def_ro("removed", &training::Outcome::removed)

@@ -140,3 +140,28 @@ def check_new_optimizer(rank, world):
 @pytest.mark.slow
 def test_an_optimizer_that_replaces_the_bound_one_is_followed_from_its_second_step():
     successes(run_ranks(check_new_optimizer, 2))
+
+
+def check_masters(rank, world):
+    def train(is_swapped):
+        """The optimizer steps copies, which it has got before or after it was bound."""
+        model = DistributedDataParallel(Given())
+        weights = list(model.parameters())
+        masters = [weight.detach().clone() for weight in weights]
+        optimizer = SGD(weights if is_swapped else masters, 0.125)
+        state = attach(model, TOPK, optimizer=optimizer if is_swapped else None)
+        optimizer.param_groups[0]["params"] = masters
+        for step in range(6):
+            model(step).backward()
+            for weight, master in zip(weights, masters, strict=True):
+                master.grad, weight.grad = weight.grad, None
+            optimizer.step()
+        state.close()
+        return masters
+
+    torch.testing.assert_close(train(True), train(False), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_passes_count_once_an_optimizer_has_swapped_the_weights_for_copies():
+    successes(run_ranks(check_masters, 2))

@@ -138,7 +138,9 @@ class LossyReducer:
         self.passes.loop.describe(Fact.no_momentum, self.passes.numbers_of(names))
 
     def _groups(self, optimizer: Any) -> list[Group]:
-        return groups_of(optimizer, self.names, self.passes.numbers)
+        groups = groups_of(optimizer, self.names, self.passes.numbers)
+        self.passes.note_held(optimizer, {t for group in groups for t in group.parameters})
+        return groups
 
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
         if groups := [group for optimizer in optimizers for group in self._groups(optimizer)]:
