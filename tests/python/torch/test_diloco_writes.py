@@ -210,6 +210,62 @@ def check_two_optimizers(rank, world):
         assert torch.equal(finish(model, optimizer), run(partial(shrink, at=at))), (at, assigns)
 
 
+def check_other_optimizers_unseen_gradients(rank, world):
+    """Its gradients are assigned and then cleared, or it steps after the wrapped one."""
+    model = Rows()
+    other = sgd([model.a])
+    optimizer = DiLoCo(model, sgd([model.b]), 4, outer_optimizer=MOMENTUM)
+    for step in range(16):
+        model.a.grad, model.b.grad = torch.autograd.grad(model(rank), [model.a, model.b])
+        for each in (other, optimizer) if step % 4 == 3 else (optimizer, other):
+            each.step()
+            each.zero_grad()
+        shrink(model, step + 1, [5])
+    assert torch.equal(finish(model, optimizer), run(partial(shrink, at=[5])))
+
+
+def check_earlier_state_with_two_optimizers(rank, world):
+    """Release 0.19 listed the other optimizer's steps as edits."""
+
+    def steps(model, optimizer, count):
+        for _ in range(count):
+            model(rank).backward()
+            sgd([model.a]).step()
+            optimizer.step()
+            model.zero_grad()
+        return model, optimizer
+
+    def begin():
+        model = Rows()
+        return model, DiLoCo(model, sgd([model.b]), 4, outer_optimizer=MOMENTUM)
+
+    model, optimizer = steps(*begin(), 6)
+    checkpoint = copy.deepcopy(optimizer.state_dict())
+    ((state,),) = checkpoint["diloco"].values()
+    del state["starts"]
+    state["replaced"] = {"a": (1, model.a.detach().clone(), None, True, 6, None, True, None)}
+    resumed = begin()
+    resumed[1].load_state_dict(checkpoint)
+    assert torch.equal(finish(*steps(*resumed, 6)), finish(*steps(model, optimizer, 6)))
+
+
+def check_load_and_broadcast(rank, world):
+    def train_with(loads, at, syncs):
+        model, optimizer = wrap(Rows())
+        train(model, optimizer, range(at))
+        if loads:
+            model.load_state_dict({name: torch.full((8, 4), 3.0) for name in "ab"})
+        for p in model.parameters():
+            dist.broadcast(p.data, 0)
+        if syncs:
+            optimizer.sync()
+        train(model, optimizer, range(6))
+        return finish(model, optimizer)
+
+    for options in itertools.product((4, 6), (False, True)):
+        assert torch.equal(train_with(rank == 0, *options), train_with(True, *options)), options
+
+
 class MasterSGD(torch.optim.Optimizer):
     def __init__(self, parameters):
         super().__init__(parameters, {})
@@ -305,6 +361,9 @@ def check_not_finite(rank, world):
         check_earlier_states,
         check_earlier_state_with_a_load_in_flight,
         check_two_optimizers,
+        check_other_optimizers_unseen_gradients,
+        check_earlier_state_with_two_optimizers,
+        check_load_and_broadcast,
         check_masters,
         check_traffic,
         check_swaps_and_clamps,

@@ -47,6 +47,19 @@ def unsubscribe(observer: events.Observer) -> None:
         _installed.pop().close()
 
 
+def around_all_steps(before: Callable[[Any], None], after: Callable[[Any], None]) -> list[Any]:
+    """Call two bound methods with each optimizer that steps, and return the hooks' handles."""
+
+    def hook(method: Callable[[Any], None]) -> Any:
+        reference = weakref.WeakMethod(method)
+        return torch.compiler.disable(lambda own, *_: (alive := reference()) and alive(own))
+
+    return [
+        register_optimizer_step_pre_hook(hook(before)),
+        register_optimizer_step_post_hook(hook(after)),
+    ]
+
+
 def at_end_of_join(model: Any, method: Callable[[], None]) -> None:
     """Call a bound method whenever all ranks leave this model's ``join``, which has no hooks."""
     _wrap_join()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import logging
 from collections import OrderedDict
+from collections.abc import Container
 from typing import Any
 
 import torch.distributed as dist
@@ -128,7 +129,7 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
     copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
     for name, tensors in copies.items():
         assign(tensors, state["global"][name])
-    _restore_writes(rounds, _with_starts(state) if residuals else {})
+    _restore_writes(rounds, _with_starts(state, rounds.writes.others) if residuals else {})
     for k, fragment in enumerate(rounds.fragments):
         fragment.step = state["round_steps"][k]
         fragment.lossy = residuals[k] if residuals else fragment.error_feedback()
@@ -160,16 +161,17 @@ def _restore_writes(rounds: Rounds, state: dict[str, Any]) -> None:
         fragment.starts = {name: start.to(own[name].device) for name, start in starts.items()}
 
 
-def _with_starts(state: dict[str, Any]) -> dict[str, Any]:
+def _with_starts(state: dict[str, Any], others: Container[str]) -> dict[str, Any]:
     """Releases 0.18 and 0.19 saved a kind of write, the weights after it, and then what it changed.
 
-    The kinds are 0 for a load without effect, 1 for an edit and 2 for a load.
+    The kinds are 0 for a load without effect, 1 for an edit and 2 for a load. The steps of the
+    ``others``, which another optimizer holds, were listed as edits.
     """
     if "starts" in state:
         return state
     starts, loads = {}, {}
     for name, (kind, values, *rest) in state.get("replaced", {}).items():
-        if kind and values is not None:
+        if kind and values is not None and not (kind == 1 and name in others):
             starts[name] = (values.to(state["global"][name].dtype),)
         if kind in (0, 2) and values is not None:
             loads[name] = values, (rest[0] if rest else values.isfinite()) if kind else None

@@ -101,7 +101,7 @@ class Fragment:
         self.has_failed = False
 
     def _adopt(self, written: dict[str, Any], loads: dict[str, Load]) -> None:
-        for name in compare_loads(self._sites, self.weights, loads):
+        for name in compare_loads(self._sites, self.parameters, loads, written):
             if name not in written and name in self.gradients:  # This site had those values.
                 values = loads[name].values
                 self.gradients[name].add_(values).sub_(self.weights[name].to(values.dtype))

@@ -75,14 +75,22 @@ class Loads:
         return found
 
 
-def compare_loads(sites: Sites, names: Collection[str], loads: Mapping[str, Load]) -> list[str]:
+def compare_loads(
+    sites: Sites, trained: Mapping[str, Any], loads: Mapping[str, Load], present: Mapping[str, Any]
+) -> list[str]:
     """Return the parameters that a load has changed at any site. All ranks call it, inside guard.
 
-    Raises ArgumentError on all, unless every site has loaded the same into the changed elements.
+    Raises ArgumentError on all, unless every site has the same in the changed elements.
+    present: the values of a site that has not loaded them, but may have got them by a broadcast.
     """
-    loaded = sites.anywhere(names, [n for n, load in loads.items() if load.changed is not None])
+    loaded = sites.anywhere(trained, [n for n, load in loads.items() if load.changed is not None])
     if not loaded:
         return []
+    others = (present.keys() & loaded) - loads.keys()
+    loads = {
+        **loads,
+        **{n: Load(values_of(present[n]).to("cpu", trained[n].dtype)) for n in others},
+    }
     lacking = sites.anywhere(loaded, set(loaded) - loads.keys())
     for name in lacking or sites.differing({name: loads[name].values for name in loaded}):
         if lacking or not sites.agree_in(*loads[name]):

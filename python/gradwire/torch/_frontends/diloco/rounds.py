@@ -209,7 +209,8 @@ class Rounds:
             if self.step == 0 or not is_written:
                 return set()
             try:
-                compare_loads(self.sites, self.weights, self.writes.loads.find(written))
+                trained = self.replica.trained
+                compare_loads(self.sites, trained, self.writes.loads.find(written), trained)
             except ArgumentError as error:  # Nothing has changed, so it need not be final.
                 refusal = error
             else:  # The sites' mean also suits a parameter that already had the written values.
