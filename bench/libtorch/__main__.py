@@ -16,21 +16,16 @@ from bench.libtorch.jobs import ONE_NODE
 from bench.mpi.jobs import Program
 from bench.nccl.command import positive
 
-#: For each model and link, these are the timed steps by batch size. VGG16 has few, to save time.
+#: These are the batch sizes, by model and link.
 JOBS = {
-    "vgg16": {
-        "1gbit": {32: 3, 128: 2},
-        "1gbit+10ms": {32: 3},
-        "10gbit": {32: 3},
-        ONE_NODE: {32: 3},
-    },
-    "perceptron": {link: {32: 5, 128: 5} for link in ("1gbit", "10gbit", ONE_NODE)},
-    "lstm": {link: {32: 5} for link in ("1gbit", ONE_NODE)},
+    "vgg16": {"1gbit": [32, 128], "1gbit+10ms": [32], "10gbit": [32], ONE_NODE: [32]},
+    "perceptron": {link: [32, 128] for link in ("1gbit", "10gbit", ONE_NODE)},
+    "lstm": {link: [32] for link in ("1gbit", ONE_NODE)},
 }
 
 
 def run_job(args: argparse.Namespace, program: Program, model: str, link: str) -> list[results.Row]:
-    timed = [size for size, steps in JOBS[model][link].items() for _ in range(args.steps or steps)]
+    timed = [size for size in JOBS[model][link] for _ in range(args.steps)]
     batches = [timed[0], *timed]  # The first step is not timed.
     arguments = jobs.arguments_of(args, model, batches, results.CONTENDERS)
     output, sent = jobs.run(program, link, arguments)
@@ -45,7 +40,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     jobs.add_arguments(parser)
-    add("--steps", type=positive, help="timed for each row (default: 2 to 5)")
+    add("--steps", type=positive, default=5, help="timed for each row (default: 5)")
     add("--output", type=Path, default=OUTPUT / "mpi/steps.md", help="the chart goes beside it")
     args = parser.parse_args()
     cases = [(model, link) for model in args.models for link in args.links if link in JOBS[model]]
