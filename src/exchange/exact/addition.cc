@@ -1,6 +1,7 @@
 #include "exchange/exact/addition.h"
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <cstring>
 #include <type_traits>
@@ -29,6 +30,7 @@ struct Run {
   typename Type::Wide factor;
   bool starts_scaled = false;                   ///< the first array is a partial sum
   bool starts_wide = false, ends_wide = false;  ///< it, or the result, is of the wider type
+  typename Type::Wide of_sum = 1;               ///< it multiplies the rounded sum of a pair
 
   using Wide = typename Type::Wide;
   Wide first(std::size_t i) const {
@@ -77,17 +79,20 @@ void add_block_carefully(const Run<Type>& run, std::size_t begin, std::size_t n,
 }
 
 /// Two ranks' sums of n elements in one pass. `out` may be `a` or `b`, so its old bytes are saved
-/// to `old`. False if they have to be restored for the general path.
-template <typename Type>
-bool add_pair(const std::uint8_t* a, const std::uint8_t* b, typename Type::Wide factor,
-              std::size_t n, std::uint8_t* out, std::uint8_t* old) {
+/// to `old`. False if they have to be restored for the general path. The factor is that of the
+/// terms, or with kOfSum that of their rounded sum.
+template <bool kOfSum, typename Type>
+bool add_pair(Type /*type*/, const std::uint8_t* a, const std::uint8_t* b,
+              typename Type::Wide factor, std::size_t n, std::uint8_t* out, std::uint8_t* old) {
   using Word = std::conditional_t<Type::kBytes == 2, std::uint16_t, typename Type::Bits>;
   unsigned nan = 0;
   GRADWIRE_INDEPENDENT
   for (std::size_t i = 0; i < n; ++i) {
     const std::size_t at = i * Type::kBytes;
+    const auto x = Type::load(a + at);
+    const auto y = Type::load(b + at);
     const auto sum =
-        Type::round(Type::load(a + at) * factor) + Type::round(Type::load(b + at) * factor);
+        kOfSum ? Type::round(x + y) * factor : Type::round(x * factor) + Type::round(y * factor);
     nan |= sum != sum ? ~0u : 0u;
     store(old + at, load<Word>(out + at));
     Type::store(out + at, sum);
@@ -95,21 +100,26 @@ bool add_pair(const std::uint8_t* a, const std::uint8_t* b, typename Type::Wide 
   return nan == 0;
 }
 
-/// Takes two elements per 32-bit word, which needs no widening, so n is even. The factor is 1 or
-/// 1/2, so a product needs rounding only if it is subnormal, which is left to the general path.
-template <>
-bool add_pair<BF16>(const std::uint8_t* a, const std::uint8_t* b, float factor, std::size_t n,
-                    std::uint8_t* out, std::uint8_t* old) {
+/// Takes two elements per 32-bit word, which needs no widening, so n is even. The factor is a power
+/// of 2, so a product needs rounding only if it is subnormal, which is left to the general path.
+template <bool kOfSum>
+bool add_pair(BF16 /*type*/, const std::uint8_t* a, const std::uint8_t* b, float factor,
+              std::size_t n, std::uint8_t* out, std::uint8_t* old) {
   constexpr std::uint32_t kHigh = 0xffff0000;
   std::uint32_t inexact = 0;
-  const auto add = [&](std::uint32_t x, std::uint32_t y) {
-    const float p = std::bit_cast<float>(x) * factor, q = std::bit_cast<float>(y) * factor;
-    inexact |= std::bit_cast<std::uint32_t>(p) | std::bit_cast<std::uint32_t>(q);
-    return p + q;
+  const auto times = [&](std::uint32_t bits) {
+    const auto product = std::bit_cast<std::uint32_t>(std::bit_cast<float>(bits) * factor);
+    inexact |= product;
+    return product;
   };
-  const auto round = [](float sum) {
+  const auto add = [&](std::uint32_t x, std::uint32_t y) {
+    return std::bit_cast<float>(kOfSum ? x : times(x)) +
+           std::bit_cast<float>(kOfSum ? y : times(y));
+  };
+  const auto round = [&](float sum) {
     const auto bits = std::bit_cast<std::uint32_t>(sum);
-    return bits + 0x7fff + (bits >> 16 & 1);
+    const std::uint32_t rounded = bits + 0x7fff + (bits >> 16 & 1);
+    return kOfSum ? times(rounded & kHigh) : rounded;
   };
   GRADWIRE_INDEPENDENT
   for (std::size_t i = 0; i < n / 2; ++i) {
@@ -133,7 +143,10 @@ void add_run(const Run<Type>& run, std::size_t first, std::size_t end, std::uint
       const std::size_t n = std::min(kBlock, end - begin), at = begin * Type::kBytes;
       fetch_ahead(out + at, n * Type::kBytes, kPrefetchBytes);
       if (is_pair && n % 2 == 0) {
-        if (add_pair<Type>(run.values[0] + at, run.values[1] + at, run.factor, n, out + at, old))
+        const std::uint8_t* const a = run.values[0] + at;
+        const std::uint8_t* const b = run.values[1] + at;
+        if (run.of_sum != 1 ? add_pair<true>(Type(), a, b, run.of_sum, n, out + at, old)
+                            : add_pair<false>(Type(), a, b, run.factor, n, out + at, old))
           continue;
         std::memcpy(out + at, old, n * Type::kBytes);
       }
@@ -142,6 +155,8 @@ void add_run(const Run<Type>& run, std::size_t first, std::size_t end, std::uint
         std::memcpy(out + begin * sizeof *sums, sums, n * sizeof *sums);
         continue;
       }
+      if (const auto factor = run.of_sum; factor != 1)
+        for (std::size_t i = 0; i < n; ++i) sums[i] = Type::round(sums[i]) * factor;
       std::uint8_t* const to = out + at;
       for (std::size_t i = 0; i < n; ++i) Type::store(to + i * Type::kBytes, sums[i]);
     }
@@ -190,6 +205,21 @@ void add_values(const AdditionRule& rule, std::uint64_t first,
     using Type = decltype(type);
     if (rule.order == SumOrder::gloo) return add_in_ring_order<Type>(rule, first, values, n, out);
     add_run<Type>({values, false, 1}, 0, n, out);
+  });
+}
+
+void add_and_scale(const AdditionRule& rule, std::uint64_t first,
+                   std::span<const std::uint8_t* const> values, std::size_t n, std::uint8_t* out) {
+  if (values.size() != 2 || rule.order == SumOrder::gloo || !std::has_single_bit(rule.world)) {
+    add_values(rule, first, values, n, out);
+    scale(rule, out, n);
+    return;
+  }
+  with_number(rule.dtype, [&](auto type) {
+    using Type = decltype(type);
+    const auto factor = factor_of<typename Type::Wide>(rule);
+    const Run<Type> run{.values = values, .round_each = false, .factor = 1, .of_sum = factor};
+    add_run(run, 0, n, out);
   });
 }
 

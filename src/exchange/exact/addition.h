@@ -33,6 +33,10 @@ std::uint64_t gloo_chunk_elements(DType dtype, std::uint64_t n, unsigned world) 
 void add_values(const AdditionRule& rule, std::uint64_t first,
                 std::span<const std::uint8_t* const> values, std::size_t n, std::uint8_t* out);
 
+/// Gives the bits of add_values and scale, for two arrays in one pass.
+void add_and_scale(const AdditionRule& rule, std::uint64_t first,
+                   std::span<const std::uint8_t* const> values, std::size_t n, std::uint8_t* out);
+
 /// Which part of a sum an addition makes, where the ranks' values are added in several places.
 struct ChainLink {
   bool continues = false;  ///< the first array is the partial sum of the ranks before

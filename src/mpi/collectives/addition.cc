@@ -39,8 +39,7 @@ void Addition::operator()(std::size_t offset, std::span<const std::uint8_t* cons
       exchange::add_values(rule, 0, of_node, count, &node_sums[k * kAdditionBlock]);
     }
     std::uint8_t* const sums = outputs.front() + at;
-    exchange::add_values(rule, (offset + at) / element, blocks, count, sums);
-    exchange::scale(rule, sums, count);
+    exchange::add_and_scale(rule, (offset + at) / element, blocks, count, sums);
     for (std::uint8_t* const output : outputs.subspan(1)) std::copy_n(sums, size, output + at);
   }
 }

@@ -92,6 +92,28 @@ TEST(Addition, OfAllHalfPatternsIsTheReferences) {
   }
 }
 
+TEST(Addition, HasTheSameBitsIfItScalesInTheSamePass) {
+  const std::vector<Bytes> inputs = all_patterns(2);
+  for (const DType dtype : {DType::f16, DType::bf16, DType::f32, DType::f64}) {
+    for (const unsigned world : {2U, 6U, 8U}) {
+      const AdditionRule rule{.dtype = dtype, .world = world};
+      const std::size_t width = element_size(dtype);
+      const std::size_t count = inputs[0].size() / width;
+      Bytes expected(inputs[0].size());
+      exchange::add_values(rule, 0, std::array{inputs[0].data(), inputs[1].data()}, count,
+                           expected.data());
+      exchange::scale(rule, expected.data(), count);
+      Bytes found = inputs[0];
+      // Short runs keep a NaN or a subnormal from sending its neighbors down the general path.
+      for (std::size_t at = 0; at < found.size(); at += 2 * width) {
+        const std::array<const std::uint8_t*, 2> terms{&found[at], &inputs[1][at]};
+        exchange::add_and_scale(rule, at / width, terms, 2, &found[at]);
+      }
+      EXPECT_TRUE(found == expected) << dtype_name(dtype) << " world " << world;
+    }
+  }
+}
+
 TEST(Addition, WritesOverOneOfItsInputs) {
   const std::vector<Bytes> inputs = all_patterns(3);
   for (unsigned out = 0; out < 3; ++out) {
