@@ -173,6 +173,8 @@ def compare_builds(args: argparse.Namespace, program: Program, baseline: Program
     }
     rows = []
     for place, sizes in cases.items():
+        if ("link" if place.link else "node") not in args.parts:
+            continue
         pairs = [
             [
                 run(args, build, place, args.data[0], sizes, ["default"])
