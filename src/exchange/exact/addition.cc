@@ -121,8 +121,9 @@ bool add_pair(BF16 /*type*/, const std::uint8_t* a, const std::uint8_t* b, float
     const std::uint32_t rounded = bits + 0x7fff + (bits >> 16 & 1);
     return kOfSum ? times(rounded & kHigh) : rounded;
   };
+  const std::size_t words = n / 2;  // UBSan's check of a division would displace the pragma.
   GRADWIRE_INDEPENDENT
-  for (std::size_t i = 0; i < n / 2; ++i) {
+  for (std::size_t i = 0; i < words; ++i) {
     const auto x = load<std::uint32_t>(a + 4 * i), y = load<std::uint32_t>(b + 4 * i);
     const float low = add(x << 16, y << 16), high = add(x & kHigh, y & kHigh);
     inexact |= std::isunordered(low, high) ? ~0u : 0u;
