@@ -39,7 +39,7 @@ esac
 PROGRAMS = [
     *("bin/make", "bin/dpkg-query", ".venv/bin/python", "hardware/test.sh"),
     *(f"scripts/{name}.sh" for name in ("setup", "build", "test", "lint")),
-    *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda", "tsan")),
+    *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda", "tsan", "oldest_nvcc")),
 ]
 ALWAYS = {"packages", "setup", "build", "test-build", "extras", "test", "lint", "docs"}
 CPP = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich", "slow-cpp", "simulator", "hardware"}
@@ -49,7 +49,7 @@ FROM_SOURCES = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich"}
 WITH_INPUTS = CPP | MPI | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
 EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "versions", "last-release"}
-EXHAUSTIVE |= {"fuzz", "bench", "demo"}
+EXHAUSTIVE |= {"fuzz", "bench", "demo", "oldest-nvcc"}
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
