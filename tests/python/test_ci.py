@@ -259,6 +259,7 @@ def test_a_failed_build_stops_only_the_stages_that_need_it(checkout):
         "asan-build",
         "clang",
         "gcc11",
+        "oldest-nvcc",
         "arm",
         "fuzz",
     }
