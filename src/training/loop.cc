@@ -144,7 +144,8 @@ void Loop::take_back(std::size_t t, bool sets_aside) {
   advice_->warn(
       "step after step, the loop clears gradients that no optimizer has applied, so error feedback "
       "takes their passes back. If they should train the model, leave them in .grad for the step "
-      "of an optimizer that gradwire knows, in C++ for DataParallel::step. If they need no "
+      "of an optimizer that you have passed to gradwire, in C++ for DataParallel::step. If the "
+      "loop updates weights by hand, put them into no optimizer. If the gradients need no "
       "averaging, save their bytes with no_sync() or requires_grad_(False). If the loop skips "
       "them for their size, raise its limit, or use qsgd");
 }

@@ -99,6 +99,36 @@ def test_passes_that_are_taken_back_step_after_step_are_reported_once():
     successes(run_ranks(check_repeated_discards, 2))
 
 
+def update_by_hand(model, steps, factor=1.0):
+    for step in steps:
+        model(step, factor).backward()
+        with torch.no_grad():
+            for weight in model.parameters():
+                weight.sub_(weight.grad, alpha=0.125)
+        model.zero_grad()
+    return [weight.detach().clone() for weight in model.parameters()]
+
+
+def check_updates_by_hand(rank, world):
+    model, optimizer, state = start(DistributedDataParallel, TOPK, (64, 64))
+    train(model, optimizer, range(2))
+    with logged() as logs:
+        update_by_hand(model, range(12))
+    assert rank or ["by hand, put them into no optimizer" in line for line in logs.output] == [True]
+
+    state.close()
+    model = DistributedDataParallel(model.module)
+    plain = DistributedDataParallel(copy.deepcopy(model.module))
+    state = attach(model, TOPK)
+    update_by_hand(model, range(12))
+    state.set_keep(1.0)  # This delivers the residuals.
+    torch.testing.assert_close(update_by_hand(model, [0], 0.0), update_by_hand(plain, range(12)))
+
+
+def test_updates_by_hand_after_an_optimizer_get_advice_and_count_once_attached_anew():
+    successes(run_ranks(check_updates_by_hand, 2))
+
+
 def check_new_momentum(rank, world):
     spec, found = "dgc(keep=1,mask=false,values=f32,exact=true,defaults=plain)", []
     for own in (spec, None):
