@@ -749,6 +749,13 @@ def report_overflow(scaler: Any, optimizer: Any) -> None:
     scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"] = flags
 
 
+def run_hook_first(handle: Any) -> None:
+    """Autograd runs hooks in the order of their insertion, whatever ``move_to_end`` has done."""
+    hooks = handle.hooks_dict_ref()
+    for key in [key for key in hooks if key != handle.id]:
+        hooks[key] = hooks.pop(key)
+
+
 @contextlib.contextmanager
 def on_stream(stream: torch.Stream | None) -> Iterator[None]:
     """The stream's device stays current: going back to a new thread's 0 would open a context."""

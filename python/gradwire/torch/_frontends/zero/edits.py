@@ -63,7 +63,7 @@ class EditWatch:
             is_trained, parameter.requires_grad = parameter.requires_grad, True  # it may thaw
             first = parameter.register_hook(computed)
             second = parameter.register_post_accumulate_grad_hook(accumulated)
-            _run_first(second)
+            _compat.run_hook_first(second)
             parameter.requires_grad = is_trained
             third = assignments.watch(parameter, assigned)
             undo = (first.remove, second.remove, third)
@@ -177,13 +177,6 @@ class EditWatch:
             else:  # The pass may have reached it on other ranks.
                 extend(gradient, _PASS)
         self._accumulated, self._computed, self._before = set(), {}, {}
-
-
-def _run_first(handle: Any) -> None:
-    """Autograd runs hooks in the order of their insertion, whatever ``move_to_end`` has done."""
-    hooks = handle.hooks_dict_ref()
-    for key in [key for key in hooks if key != handle.id]:
-        hooks[key] = hooks.pop(key)
 
 
 def _pair(weight: float) -> tuple[int, int]:
