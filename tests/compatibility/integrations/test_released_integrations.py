@@ -4,12 +4,16 @@ It needs the frameworks, so `make test-integrations` runs it.
 """
 
 import pytest
+import ranks
 import torch
 from compatibility import lightning_run, scenarios
 from compatibility.releases import checkpoints_since, since
 from ranks import run_ranks, successes
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the frameworks' imports
+
+# Importing it takes far longer than a test, and every rank would repeat that.
+ranks.PRELOADED += ["lightning.pytorch"]
 
 
 def resume_lightning(rank, world, files):
