@@ -39,17 +39,20 @@ def _run(*command, **options):
 def build(target, *link_options, names=TESTS):
     torch = Path(find_spec("torch").origin).parent
     compiler, *mpi = shlex.split(_run("mpicxx", "-show"))
-    folders = [torch / "include", torch / "include/torch/csrc/api/include"]
+    # Through these links, every checkout and environment gives ccache the same paths.
+    (view := target.with_name(f"{target.name}.sources")).mkdir()
+    for folder in (torch, ROOT / "include", ROOT / "tests"):
+        (view / folder.name).symlink_to(folder)
+    folders = ["torch/include", "torch/include/torch/csrc/api/include"]
     folders += [word[2:] for word in mpi if word.startswith("-I")]
     options = ["-std=c++20", "-fPIC", "-Wall", "-Wextra", "-Wshadow", "-Wconversion", "-Werror"]
     options += ["-Wno-dangling-else", "-DOMPI_SKIP_MPICXX", "-Iinclude"]
     options += [f"-isystem{folder}" for folder in folders]
     cache = ["ccache"] if shutil.which("ccache") else []
-    variables = os.environ | {"CCACHE_BASEDIR": str(ROOT)}
     compiled = [target.with_name(f"{name}.o") for name in names]
     for name, unit in zip(names, compiled, strict=True):
         source = f"tests/libtorch/{name}.cc"
-        _run(*cache, compiler, *options, "-c", source, "-o", unit, cwd=ROOT, env=variables)
+        _run(*cache, compiler, *options, "-c", source, "-o", unit, cwd=view)
     libraries = [*LIBRARIES, "-lgmock", "-lgtest", "-ltorch_cpu", "-lc10"]
     paths = [f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib"]
     _run("mpicxx", *link_options, *compiled, *paths, *libraries, "-o", target)
