@@ -215,6 +215,7 @@ def check_ratio_of_bfloat16(rank, world):
         assert row.compression_ratio == 2 * 129 * 128 / (int(total) / world), spec
 
 
+@pytest.mark.slow
 def test_the_compression_ratio_of_a_bfloat16_model_follows_a_real_jobs_statistics():
     successes(run_ranks(check_ratio_of_bfloat16, 2))
 

@@ -195,6 +195,7 @@ def check_dtypes(rank, world):
         check_refusals(rank, world, dtype, "lossless")
 
 
+@pytest.mark.slow
 def test_a_common_factor_gives_ddps_weights_and_other_edits_are_refused():
     successes(run_ranks(check_dtypes, 2))
 
