@@ -3,6 +3,7 @@
 import collections
 import copy
 import threading
+from functools import partial
 
 import numpy as np
 import pytest
@@ -204,13 +205,40 @@ class Fields(dict):
     __getattr__ = dict.__getitem__
 
 
-def test_a_batch_may_be_a_dict_that_shows_its_items_as_attributes():
+class FieldsWithoutDict(dict):
+    __slots__ = ()
+    __getattr__ = dict.__getitem__
+
+
+class OwnAttributes(dict):
+    def __init__(self, **items):
+        super().__init__(**items)
+        self.__dict__ = self
+
+
+class UserFields(collections.UserDict):
+    def __getattr__(self, name):
+        return self.data[name]
+
+
+class Wrapper:
+    def __init__(self, **items):
+        self.items = items
+
+    def __getattr__(self, name):
+        if name not in self.items:
+            raise AttributeError(name)
+        return self.items[name]
+
+
+@pytest.mark.parametrize("kind", [Fields, FieldsWithoutDict, OwnAttributes, UserFields, Wrapper])
+def test_a_batch_may_show_its_items_as_attributes(kind):
     def clearing(model, batch):
         found = loss(model, (batch.x.clone(), batch.y))
         batch.x.zero_()
         return found
 
-    data = [Fields(x=x, y=y) for x, y in DATA]
+    data = [kind(x=x, y=y) for x, y in DATA]
     assert curves(loss=clearing, data=data) == curves()
 
 
@@ -224,4 +252,5 @@ def test_a_batch_may_have_columns_of_one_element_or_none():
 def test_an_exported_model_trains_although_it_has_no_modes():
     model = linear()
     exported = torch.export.export(copy.deepcopy(model), (X[0],)).module()
-    assert curves(make_model=lambda: exported) == curves(make_model=lambda: model)
+    with_metric = partial(curves, metric=lambda model: model(X[0]).sum())
+    assert with_metric(make_model=lambda: exported) == with_metric(make_model=lambda: model)

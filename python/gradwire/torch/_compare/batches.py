@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import Any
 
 import torch
@@ -50,8 +50,7 @@ class Batches:
     def _copy(self, batch: Any) -> Any:
         """By itself, ``deepcopy`` would copy the whole tensor of which a batch is a slice."""
         copies: dict[int, Any] = {}
-        # ``deepcopy`` probes for attributes, to which these may answer with a KeyError.
-        records: list[dict[Any, Any]] = []
+        records: list[Any] = []
         for part, kind in reachable(batch):
             if isinstance(part, torch.Tensor) and not part.requires_grad:
                 copies[id(part)] = part.clone()
@@ -60,11 +59,24 @@ class Batches:
                     self.checksum = zlib.crc32(values.view(torch.uint8).numpy().data, self.checksum)
             elif isinstance(part, torch.Tensor | torch.nn.Module) or is_opaque(part):
                 copies[id(part)] = part
-            elif isinstance(part, dict) and hasattr(type(part), "__getattr__"):
+            elif _is_record(part):
                 copies[id(part)] = type(part).__new__(type(part))
                 records.append(part)
         for part in records:
-            items, attributes = copy.deepcopy(({**part}, {**vars(part)}), copies)
-            vars(copies[id(part)]).update(attributes)
-            copies[id(part)].update(items)
+            new = copies[id(part)]
+            if type(part).__dictoffset__ and vars(part) is part:
+                object.__setattr__(new, "__dict__", new)
+            elif type(part).__dictoffset__:
+                vars(new).update(copy.deepcopy({**vars(part)}, copies))
+            if isinstance(part, dict):
+                new.update(copy.deepcopy({**part}, copies))
         return copy.deepcopy(batch, copies)
+
+
+def _is_record(part: Any) -> bool:
+    """Tell whether it shows items as attributes, which ``deepcopy`` may trip over or lose."""
+    kind = type(part)
+    if isinstance(part, dict):
+        return hasattr(kind, "__getattr__") or bool(kind.__dictoffset__ and vars(part) is part)
+    has_own_way = hasattr(kind, "__deepcopy__") or isinstance(part, Sequence | Set)
+    return hasattr(kind, "__getattr__") and not has_own_way

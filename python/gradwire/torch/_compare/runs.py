@@ -194,7 +194,8 @@ def _count(name: str, value: Any, least: int) -> int:
 def _evaluate(metric: Metric, training: Training, seed: int) -> dict[str, float]:
     before = training.turns.snapshot()
     with Generators(seed).in_use(), torch.no_grad():
-        training.replicas[0].model.eval()
+        with contextlib.suppress(NotImplementedError):  # An exported model has no modes.
+            training.replicas[0].model.eval()
         found = metric(training.replicas[0].model)
         if not isinstance(found, Mapping):
             name = getattr(metric, "__name__", "")
