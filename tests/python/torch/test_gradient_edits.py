@@ -51,6 +51,13 @@ def scale_by_the_mean(parameter):
     parameter.grad.mul_(0.5 * total.abs().max() ** 0)
 
 
+def scale_by_gathered_norms(parameter):
+    own, world = parameter.grad.norm().reshape(1), dist.get_world_size()
+    dist.all_gather(listed := [own.clone() for _ in range(world)], own)
+    dist.all_gather_single(joined := own.repeat(world), own)
+    parameter.grad.mul_(0.5 * (sum(listed) + joined).sum() ** 0)
+
+
 def write_through_numpy(model):
     model[0].weight.grad.view(torch.uint8).numpy()[5, 8] ^= 1
 
@@ -83,6 +90,7 @@ SCALING = {
     "by a new tensor": each(lambda p: p.grad.mul_(p.grad.new_tensor(0.5))),
     "by a joint norm": scale_by_joint_norm,
     "by a measure of the mean": each(scale_by_the_mean),
+    "by gathered norms": each(scale_by_gathered_norms),
     "with out=": each(lambda p: torch.div(p.grad, 3, out=p.grad)),
     "by operators": each(lambda p: operator.itruediv(operator.imul(p.grad, 2), 3)),
     "transposed": each(lambda p: p.grad.t().div_(3)),

@@ -18,7 +18,14 @@ from gradwire.torch._frontends.zero.terms import EDITED, Terms, derive
 from gradwire.torch._lossy.hashes import hash_of
 
 _UNSCALE = "amp_foreach_non_finite_check_and_unscale"
-_COLLECTIVES = {"all_reduce", "broadcast"}
+#: These give all ranks the same values in their first argument.
+_COLLECTIVES = {
+    "all_gather",
+    "all_gather_into_tensor",
+    "all_gather_single",
+    "all_reduce",
+    "broadcast",
+}
 _ALIASES = {"detach", "data", "values"}
 _HARMLESS = {"detach", "requires_grad", "share_memory"}
 _REFLECTED = {"radd", "rsub", "rmul", "rdiv", "rtruediv"}
@@ -150,8 +157,9 @@ def _call(function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     is_write = _is_in_place(called) or kwargs.get("inplace")
     operands = [*args, *(kwargs[key] for key in ("input", "tensor", "other") if key in kwargs)]
     if name in _COLLECTIVES:  # A norm or a copy is no longer this rank's own.
-        if (trace := _trace_of(operands[0])) and not trace.is_gradient:
-            trace.terms = None
+        for trace in map(_trace_of, _flat(operands[:1])):
+            if trace and not trace.is_gradient:
+                trace.terms = None
         return function(*args, **kwargs)
     if name in _REFLECTED:
         name, operands = name[1:], operands[::-1]
