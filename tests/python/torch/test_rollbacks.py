@@ -165,3 +165,27 @@ def check_masters(rank, world):
 @pytest.mark.slow
 def test_passes_count_once_an_optimizer_has_swapped_the_weights_for_copies():
     successes(run_ranks(check_masters, 2))
+
+
+def check_removed_group(rank, world):
+    def train(frozen):
+        model = DistributedDataParallel(Given())
+        optimizer = SGD([{"params": []}, {"params": model.parameters()}], 0.125)
+        state = attach(model, TOPK, optimizer=optimizer)
+        for steps in (range(2), frozen, range(5, 8)):
+            group = optimizer.param_groups.pop() if steps is frozen else None
+            for step in steps:
+                model(step).backward()
+                optimizer.step()
+                model.zero_grad()
+            if group:
+                optimizer.add_param_group(group)
+        state.close()
+        return list(model.parameters())
+
+    torch.testing.assert_close(train(range(2, 5)), train([]), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_passes_stay_out_while_a_group_is_out_of_its_optimizer():
+    successes(run_ranks(check_removed_group, 2))

@@ -139,7 +139,9 @@ class LossyReducer:
 
     def _groups(self, optimizer: Any) -> list[Group]:
         groups = groups_of(optimizer, self.names, self.passes.numbers)
-        self.passes.note_held(optimizer, {t for group in groups for t in group.parameters})
+        held = {t for group in groups for t in group.parameters}
+        count = sum(len(group["params"]) for group in optimizer.param_groups)
+        self.passes.note_held(optimizer, held, count - len(held))
         return groups
 
     def bind(self, optimizers: list[torch.optim.Optimizer], scaler: Scaler | None) -> None:
