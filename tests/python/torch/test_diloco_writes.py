@@ -104,6 +104,42 @@ def check_one_site(rank, world):
             assert found[0, 7, 0] == 1 + len(at) * 2**-10 / world, (options, at)
 
 
+def check_before_the_first_step(rank, world):
+    """Sites differ there after a forward pass with ``max_norm``, or after SAM has restored them."""
+    for options in [*SCHEDULES, {"spec": TOPK}]:
+        found = []
+        for change in (rank / 8, 1 / 16):
+            model, optimizer = wrap(Rows(), **options)
+            model.a.data += change
+            train(model, optimizer, range(2))
+            state = copy.deepcopy(optimizer.state_dict())
+            optimizer.close()
+            model, optimizer = wrap(Rows(), **options)
+            optimizer.load_state_dict(state)
+            train(model, optimizer, range(2, 12))
+            found.append(finish(model, optimizer))
+        assert (found[0][0, 4:] == 1 + 1 / 16).all(), options
+        assert torch.equal(*found), options
+
+
+def check_first_load_under_another_spec(rank, world):
+    model, optimizer = wrap(Rows())
+    model.load_state_dict({name: 2 * weight for name, weight in model.state_dict().items()})
+    train(model, optimizer, range(2))
+    state = copy.deepcopy(optimizer.state_dict())
+    optimizer.close()
+    model, optimizer = wrap(Rows(), spec=TOPK)
+    optimizer.load_state_dict(state)
+    assert (finish(model, optimizer) == 2).all()
+
+
+def check_different_first_loads(rank, world):
+    model, optimizer = wrap(Rows())
+    model.load_state_dict({name: (2 + rank) * w for name, w in model.state_dict().items()})
+    with pytest.raises(ArgumentError, match="loaded different values"):
+        train(model, optimizer, range(4))
+
+
 def decay(model, step):
     for p in model.parameters():
         p.data -= 2**-8
@@ -355,6 +391,9 @@ def check_not_finite(rank, world):
     [
         pytest.param(check_unused_rows, marks=pytest.mark.slow),
         check_one_site,
+        check_before_the_first_step,
+        check_first_load_under_another_spec,
+        check_different_first_loads,
         check_every_step,
         check_hook,
         pytest.param(check_resuming, marks=pytest.mark.slow),

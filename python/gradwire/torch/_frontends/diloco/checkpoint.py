@@ -127,8 +127,10 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
     _copy(rounds.weights, state["global"])
     _copy(_local(rounds), state["local"])
     copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
+    if not residuals:
+        _adopt_first_writes(rounds, state)
     for name, tensors in copies.items():
-        assign(tensors, state["global"][name])
+        assign(tensors, rounds.weights[name])
     _restore_writes(rounds, _with_starts(state, rounds.writes.others) if residuals else {})
     for k, fragment in enumerate(rounds.fragments):
         fragment.step = state["round_steps"][k]
@@ -143,6 +145,15 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
             "the state is from another rank, other sites, another spec or a failed round; "
             "continuing from its global weights, without residuals and unsynchronized steps"
         )
+
+
+def _adopt_first_writes(rounds: Rounds, state: dict[str, Any]) -> None:
+    """Until its first round, the global weights lack a model that was loaded after wrapping."""
+    pairs = zip(rounds.fragments, state["round_steps"], strict=True)
+    first = {name for fragment, step in pairs if step == 0 for name in fragment.parameters}
+    own = {name: start[0].cpu() for name, start in state.get("starts", {}).items() if name in first}
+    names = rounds.sites.anywhere(rounds.weights, own)
+    rounds.sites.take_means(rounds.weights, {n: own.get(n, rounds.weights[n]) for n in names})
 
 
 def _restore_writes(rounds: Rounds, state: dict[str, Any]) -> None:

@@ -84,7 +84,7 @@ class Rounds:
         for fragment in self.fragments:
             fragment.step, fragment.lossy = 0, fragment.error_feedback()
             fragment.starts, fragment.loads = {}, {}
-        self._note(replica.trained)
+        self._begin_with(replica.trained)
         self._mark()
 
     def copies(self, names: Iterable[str] | None = None) -> dict[str, Copies]:
@@ -98,7 +98,7 @@ class Rounds:
         self.replica.check_unchanged(self._inner)
         self._check_order_of_loading()
         written = self.writes.find_before_step()
-        for name, load in self.writes.loads.find(written).items() if self.step else ():
+        for name, load in self.writes.loads.find(written).items():
             fragment = self._fragment_of[name]
             if load.changed is not None:  # It replaces the round's earlier steps and writes.
                 fragment.starts.pop(name, None)
@@ -165,6 +165,13 @@ class Rounds:
                 "sync() before you load them"
             )
 
+    def _begin_with(self, names: Iterable[str]) -> None:
+        """Take these parameters for the initial weights, which must be equal at all sites."""
+        with torch.inference_mode(False), torch.no_grad():
+            for name in names:
+                self.weights[name].copy_(values_of(self.replica.trained[name]))
+                self._fragment_of[name].starts.pop(name, None)
+
     def _note(self, written: Collection[str]) -> None:
         """Keep writes for the next round, since the ranks do not communicate before it."""
         if not written:
@@ -172,8 +179,8 @@ class Rounds:
         with torch.inference_mode(False), torch.no_grad():
             for name, copies in self.copies(written).items():
                 starts, weight = self._fragment_of[name].starts, self.weights[name]
-                if self.step == 0:  # These are still the initial weights.
-                    weight.copy_(values_of(self.replica.trained[name]))
+                if self.step == 0:  # There are no steps to keep apart, and masters may yet come.
+                    starts[name] = after_write(None, copies[-1], weight.dtype)
                     continue
                 if len(copies) == 1 and not follows_parameters(self._inner):
                     self._before_writes.setdefault(name, starts.get(name))
@@ -205,7 +212,7 @@ class Rounds:
             written = self.writes.find()
             is_written = self.sites.agree([f"sync() after step {self.step}"], flag=bool(written))
             if self.step == 0:
-                self._note(written)
+                self._begin_with(written)
             if self.step == 0 or not is_written:
                 return set()
             try:
