@@ -255,14 +255,18 @@ if(TARGET gradwire_simulator AND NOT CMAKE_CROSSCOMPILING)
   add_test(NAME gradwire_simulator_slow COMMAND gradwire_simulator 300 5700 faults)
   add_test(NAME gradwire_simulator_time_slow COMMAND gradwire_simulator 40 460 programs)
   add_test(NAME gradwire_simulator_nodes_slow COMMAND gradwire_simulator 3 37 nodes)
-  add_test(NAME gradwire_simulator_changes_slow COMMAND gradwire_simulator 4 36 changes)
-  add_test(NAME gradwire_simulator_steady_slow COMMAND gradwire_simulator 0 32 steady)
+  add_test(NAME gradwire_simulator_changes_slow COMMAND gradwire_simulator 4 10 changes)
+  add_test(NAME gradwire_simulator_steady_slow COMMAND gradwire_simulator 0 10 steady)
   set_tests_properties(gradwire_simulator_slow gradwire_simulator_time_slow
                        gradwire_simulator_nodes_slow gradwire_simulator_changes_slow
                        gradwire_simulator_steady_slow PROPERTIES LABELS slow TIMEOUT 1200)
   add_test(NAME gradwire_simulator_more COMMAND gradwire_simulator 6000 21000 faults)
   add_test(NAME gradwire_simulator_time_more COMMAND gradwire_simulator 500 1000 programs)
   add_test(NAME gradwire_simulator_nodes_more COMMAND gradwire_simulator 40 110 nodes)
+  add_test(NAME gradwire_simulator_changes_more COMMAND gradwire_simulator 14 26 changes)
+  # The bound on the mean speed applies to these 32 seeds together.
+  add_test(NAME gradwire_simulator_steady_more COMMAND gradwire_simulator 0 32 steady)
   set_tests_properties(gradwire_simulator_more gradwire_simulator_time_more
-                       gradwire_simulator_nodes_more PROPERTIES LABELS exhaustive TIMEOUT 1200)
+                       gradwire_simulator_nodes_more gradwire_simulator_changes_more
+                       gradwire_simulator_steady_more PROPERTIES LABELS exhaustive TIMEOUT 1200)
 endif()

@@ -155,7 +155,7 @@ SHARDED = {
 
 
 @pytest.mark.parametrize("layout", SHARDED)
-@pytest.mark.exhaustive(except_for=["fsdp-3x1", "fsdp-2x2", "hsdp-2x2"])
+@pytest.mark.exhaustive(except_for=["fsdp-3x1", "hsdp-2x2"])
 def test_sharded_loops_have_the_gradients_of_the_hosts_route(layout):
     world, per_host, shape = SHARDED[layout]
     assert any(run(compare_routes, world, per_host, "sharded_loop", range(3), shape))

@@ -75,6 +75,7 @@ def train(rank, world, framework, version, network, folder):
 
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("framework", ["with_the_trainer", "with_accelerate"])
+@pytest.mark.exhaustive(except_for=["with_the_trainer-2", "with_accelerate-1"])
 def test_the_plugin_and_attach_keep_the_weights_and_a_lossy_run_resumes(
     framework, version, tmp_path
 ):

@@ -90,6 +90,7 @@ def pat(rank, world, log, algorithm):
 
 
 @pytest.mark.parametrize(("hosts", "algorithm"), [(2, "PAT"), (3, "PAT"), (6, "PAT"), (8, None)])
+@pytest.mark.exhaustive(except_for=["2-PAT", "3-PAT"])
 def test_hosts_with_one_gpu_use_pat(hosts, algorithm, tmp_path):
     run(pat, hosts, tmp_path / "log", algorithm)
     chosen = re.findall(r"(\w+): \d+ Bytes -> Algo PAT", (tmp_path / "log0").read_text())

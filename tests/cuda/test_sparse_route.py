@@ -156,7 +156,7 @@ def compare_routes(rank, world, per_host, loop, seeds, *arguments):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.exhaustive(except_for=["2x1", "3x2"])
+@pytest.mark.exhaustive(except_for=["2x1"])
 def test_random_ddp_loops_have_the_hosts_gradients_and_weights(layout):
     world, per_host = LAYOUTS[layout]
     assert any(run(compare_routes, world, per_host, "ddp_loop", range(6 if world > 2 else 12)))

@@ -42,14 +42,14 @@ PROGRAMS = [
     *(f"scripts/test_{name}.sh" for name in ("nccl", "cuda", "tsan", "oldest_nvcc")),
 ]
 ALWAYS = {"packages", "setup", "build", "test-build", "extras", "test", "lint", "docs"}
-CPP = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich", "slow-cpp", "simulator", "hardware"}
+CPP = {"asan-build", "asan", "tsan", "slow-cpp", "simulator", "hardware"}
 ALONE = ["realtime", "mpi-realtime", "nccl-realtime", "cuda-realtime"]
 MPI = {"mpi", "mpi-pages", "mpi-realtime", "cuda-mpi", "without-mpi"}
-FROM_SOURCES = {"asan-build", "asan", "tsan", "mpi-tsan", "mpich"}
+FROM_SOURCES = {"asan-build", "asan", "tsan"}
 WITH_INPUTS = CPP | MPI | {*ALONE, "slow-python", "slow-torch", "pages"}
 WITH_INPUTS |= {"nccl", "cuda", "cuda-pages", "networks", "integrations", "federated"}
 EXHAUSTIVE = {"clang", "gcc11", "arm", "wheel", "wheel-arm", "versions", "last-release"}
-EXHAUSTIVE |= {"fuzz", "bench", "demo", "oldest-nvcc"}
+EXHAUSTIVE |= {"fuzz", "bench", "demo", "oldest-nvcc", "mpi-tsan", "mpich"}
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 
 
@@ -143,9 +143,9 @@ def test_a_change_to_the_product_reruns_every_stage_that_can_run_it(checkout):
 def test_a_change_to_mpi_or_libtorch_reruns_only_their_stages(checkout):
     ci(checkout)
     for name, readers in {
-        "src/mpi/transport/a.cc": MPI | {"mpi-tsan", "mpich"},
-        "include/gradwire/averager.h": MPI | {"mpi-tsan", "mpich"},
-        "tests/mpi/a_test.cc": {"mpi", "mpi-tsan", "mpich"},
+        "src/mpi/transport/a.cc": MPI,
+        "include/gradwire/averager.h": MPI,
+        "tests/mpi/a_test.cc": {"mpi"},
         "include/gradwire/libtorch/a.h": MPI,
         "tests/libtorch/a.cc": MPI,
         "tests/python/test_mpi_jobs.py": MPI,
@@ -212,6 +212,8 @@ def test_other_files_rerun_only_the_stages_that_read_them(checkout):
         "docs/guide/integrations.md": {"pages", "mpi-pages", "cuda-pages", "integrations"},
         "docs/guide/mpi.md": {"pages", "mpi-pages"},
         "hardware/ans/tables.h": {"hardware"},
+        "tests/python/test_a.py": MPI | {"slow-python", "slow-torch", "pages", "realtime"},
+        "tests/cuda/test_a.py": MPI | {"cuda", "cuda-pages", "cuda-realtime"},
     }.items():
         assert after_editing(checkout, name) == readers, name
 

@@ -30,6 +30,7 @@ def program(tmp_path_factory):
 
 
 @pytest.mark.parametrize("nodes", ["01", "0011", "010"])
+@pytest.mark.exhaustive(except_for=["01", "010"])
 def test_the_cxx_tests_pass(program, nodes):
     assert run_tests(program, nodes).count("[  PASSED  ]") == len(nodes)
 
