@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import zlib
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -60,7 +60,7 @@ class Batches:
             elif isinstance(part, torch.Tensor | torch.nn.Module) or is_opaque(part):
                 copies[id(part)] = part
             elif _is_record(part):
-                copies[id(part)] = type(part).__new__(type(part))
+                copies[id(part)] = part.__new__(type(part))
                 records.append(part)
         for part in records:
             new = copies[id(part)]
@@ -75,8 +75,10 @@ class Batches:
 
 def _is_record(part: Any) -> bool:
     """Tell whether it shows items as attributes, which ``deepcopy`` may trip over or lose."""
-    kind = type(part)
+    kind: Any = type(part)
     if isinstance(part, dict):
         return hasattr(kind, "__getattr__") or bool(kind.__dictoffset__ and vars(part) is part)
-    has_own_way = hasattr(kind, "__deepcopy__") or isinstance(part, Sequence | Set)
-    return hasattr(kind, "__getattr__") and not has_own_way
+    has_own_way = any(
+        getattr(kind, name, ()) for name in ("__deepcopy__", "__setstate__", "__slots__")
+    )
+    return hasattr(kind, "__getattr__") and kind.__new__ is object.__new__ and not has_own_way
