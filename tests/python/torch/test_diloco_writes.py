@@ -12,7 +12,7 @@ import accelerator
 import pytest
 import torch
 import torch.distributed as dist
-from gradwire import ArgumentError
+from gradwire import ArgumentError, GradwireError
 from gradwire.torch import DiLoCo, _compat
 from gradwire.torch._lossy import hashes
 from ranks import run_ranks, successes
@@ -129,6 +129,17 @@ def check_first_load_under_another_spec(rank, world):
     state = copy.deepcopy(optimizer.state_dict())
     optimizer.close()
     model, optimizer = wrap(Rows(), spec=TOPK)
+    optimizer.load_state_dict(state)
+    assert (finish(model, optimizer) == 2).all()
+
+
+def check_first_load_after_a_failed_round(rank, world):
+    model, optimizer = wrap(Rows())
+    model.load_state_dict({name: 2 * weight for name, weight in model.state_dict().items()})
+    with pytest.raises(GradwireError, match="not finite"):
+        train(model, optimizer, range(4), site=torch.nan if rank else 0)
+    state = copy.deepcopy(optimizer.state_dict())
+    model, optimizer = wrap(Rows())
     optimizer.load_state_dict(state)
     assert (finish(model, optimizer) == 2).all()
 
@@ -393,6 +404,7 @@ def check_not_finite(rank, world):
         check_one_site,
         check_before_the_first_step,
         check_first_load_under_another_spec,
+        check_first_load_after_a_failed_round,
         check_different_first_loads,
         check_every_step,
         check_hook,

@@ -73,6 +73,7 @@ def save(rounds: Rounds, inner: Any, counters: Counters) -> dict[str, Any]:
         "sent": dict(flying.sent) if flying else {},
         "starts": {n: tuple(start) for f in rounds.fragments for n, start in f.starts.items()},
         "loads": {n: tuple(load) for f in rounds.fragments for n, load in f.loads.items()},
+        "first_writes": {n: w for f in rounds.fragments for n, w in f.first_writes.items()},
         "just_written": written,
         "just_loaded": {n: tuple(load) for n, load in rounds.writes.loads.find(written).items()},
         "residuals": [_save_residuals(fragment) for fragment in rounds.fragments],
@@ -128,7 +129,8 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
     _copy(_local(rounds), state["local"])
     copies = {} if residuals else rounds.copies()  # the loaded masters match the local weights
     if not residuals:
-        _adopt_first_writes(rounds, state)
+        for fragment in rounds.fragments:  # A model that was loaded after wrapping must stay.
+            fragment.take_writes({n: w.cpu() for n, w in state.get("first_writes", {}).items()})
     for name, tensors in copies.items():
         assign(tensors, rounds.weights[name])
     _restore_writes(rounds, _with_starts(state, rounds.writes.others) if residuals else {})
@@ -147,15 +149,6 @@ def _restore(rounds: Rounds, state: dict[str, Any], residuals: list[LossyReducer
         )
 
 
-def _adopt_first_writes(rounds: Rounds, state: dict[str, Any]) -> None:
-    """Until its first round, the global weights lack a model that was loaded after wrapping."""
-    pairs = zip(rounds.fragments, state["round_steps"], strict=True)
-    first = {name for fragment, step in pairs if step == 0 for name in fragment.parameters}
-    own = {name: start[0].cpu() for name, start in state.get("starts", {}).items() if name in first}
-    names = rounds.sites.anywhere(rounds.weights, own)
-    rounds.sites.take_means(rounds.weights, {n: own.get(n, rounds.weights[n]) for n in names})
-
-
 def _restore_writes(rounds: Rounds, state: dict[str, Any]) -> None:
     def loads(key: str) -> dict[str, Load]:
         return {
@@ -168,6 +161,8 @@ def _restore_writes(rounds: Rounds, state: dict[str, Any]) -> None:
     for fragment in rounds.fragments:
         own = fragment.parameters
         fragment.loads = {name: load for name, load in loads("loads").items() if name in own}
+        first = state.get("first_writes", {})
+        fragment.first_writes = {n: w.to("cpu", copy=True) for n, w in first.items() if n in own}
         starts = {n: Start(*fields) for n, fields in state.get("starts", {}).items() if n in own}
         fragment.starts = {name: start.to(own[name].device) for name, start in starts.items()}
 

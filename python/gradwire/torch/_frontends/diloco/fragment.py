@@ -42,6 +42,8 @@ class Fragment:
         self.sent: dict[str, Any] = {}  #: the local weights when an overlapped round began
         self.starts: dict[str, Start] = {}  #: of those written in this round or the one before
         self.loads: dict[str, Load] = {}  #: since the last round began
+        #: The values written before the first step, until a round has made them global weights.
+        self.first_writes: dict[str, Any] = {}
         self._written: dict[
             str, Any
         ] = {}  # this site's global weights for the round that has begun
@@ -98,7 +100,7 @@ class Fragment:
             if self._sites.agree([where], self.weights.values(), flag=bool(written)):
                 self._adopt(written, loads)
             self._sites.average(self._buckets, self.lossy)
-        self.has_failed = False
+        self.has_failed, self.first_writes = False, {}
 
     def _adopt(self, written: dict[str, Any], loads: dict[str, Load]) -> None:
         for name in compare_loads(self._sites, self.parameters, loads, written):
@@ -106,6 +108,10 @@ class Fragment:
                 values = loads[name].values
                 self.gradients[name].add_(values).sub_(self.weights[name].to(values.dtype))
                 written[name] = self._with_further_bits(name, values, values.dtype)
+        self.take_writes(written)
+
+    def take_writes(self, written: dict[str, Any]) -> None:
+        """Set the global weights to the sites' means of these. All ranks call it."""
         names = self._sites.anywhere(self.weights, written)
         self._sites.take_means(self.weights, {n: written.get(n, self.weights[n]) for n in names})
 
@@ -118,6 +124,7 @@ class Fragment:
         for name in names:
             assign(copies[name], self.weights[name])
             self.loads.pop(name, None)
+            self.first_writes.pop(name, None)
             if (start := self.starts.pop(name, None)) and start.last is not None:
                 self.starts[name] = start.after_round_began(local[name])._replace(is_written=True)
 

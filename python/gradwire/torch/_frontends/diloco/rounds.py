@@ -171,6 +171,7 @@ class Rounds:
             for name in names:
                 self.weights[name].copy_(values_of(self.replica.trained[name]))
                 self._fragment_of[name].starts.pop(name, None)
+                self._fragment_of[name].first_writes.pop(name, None)
 
     def _note(self, written: Collection[str]) -> None:
         """Keep writes for the next round, since the ranks do not communicate before it."""
@@ -181,6 +182,7 @@ class Rounds:
                 starts, weight = self._fragment_of[name].starts, self.weights[name]
                 if self.step == 0:  # There are no steps to keep apart, and masters may yet come.
                     starts[name] = after_write(None, copies[-1], weight.dtype)
+                    self._fragment_of[name].first_writes[name] = starts[name].values
                     continue
                 if len(copies) == 1 and not follows_parameters(self._inner):
                     self._before_writes.setdefault(name, starts.get(name))
